@@ -205,6 +205,7 @@ _APPLY: Final = (
     _counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member led."),
     _gauge("etcd_debugging_auth_revision", "Revision of users and roles."),
     _gauge("etcd_debugging_server_alarms", "1 for each alarm that is on.", "server_id", "alarm_type"),
+    _gauge("kvorum_store_failing", "1 while the store is damaged or rejects writes."),
 )
 
 _WATCH: Final = (

@@ -183,6 +183,7 @@ LABELS_ADDED: Final = {
 OWN: Final = {
     "grpc_server_handling_seconds",
     "kvorum_process_up",
+    "kvorum_store_failing",
     "process_cpu_seconds_total",
     "process_max_fds",
     "process_open_fds",
