@@ -43,10 +43,15 @@ def bind_unix(path: str) -> socket.socket:
     return sock
 
 
+def unmapped(host: str) -> str:
+    """A remote address without the `::ffff:` that a dual-stack socket puts before IPv4 addresses."""
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
 def address_text(name: object) -> str:
     """A socket's address as logs have it: `host:port`, or the path of a unix socket, most often empty."""
     if isinstance(name, tuple):
-        host, port = name[0], name[1]
+        host, port = unmapped(name[0]), name[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return name if isinstance(name, str) else ""
 
