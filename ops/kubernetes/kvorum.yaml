@@ -31,6 +31,24 @@ spec:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
 ---
+# Only members reach the peer port. To restrict clients and metrics scrapers too, add `from` to their rules, and keep
+# the members and the snapshot job among the clients.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvorum
+spec:
+  podSelector:
+    matchLabels: {app: kvorum}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 2380}]
+      from:
+        - podSelector:
+            matchLabels: {app: kvorum}
+    - ports: [{port: 2379}]
+    - ports: [{port: 2381}]
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -76,7 +94,8 @@ spec:
             - -c
             - >-
               exec python /opt/kvorum/bin/start_member.py --pod "$POD" --size 3 --host "{pod}.kvorum-peers.$NAMESPACE.svc"
-              --data-dir /var/lib/kvorum/data --tls /certificates ${FOUNDS:+--founds} -- "$@"
+              --data-dir /var/lib/kvorum/data --tls /certificates --peer-tls /peer-certificates
+              ${FOUNDS:+--founds} -- "$@"
             - start
           args:
             - --listen-client-urls=https://0.0.0.0:2379
@@ -115,9 +134,12 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/kvorum}
             - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: peer-certificates, mountPath: /peer-certificates, readOnly: true}
       volumes:
         - name: certificates
           secret: {secretName: kvorum-member, defaultMode: 0440}
+        - name: peer-certificates
+          secret: {secretName: kvorum-peer, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -126,7 +148,7 @@ spec:
         resources:
           requests: {storage: 16Gi}
 ---
-# An authority of the cluster's own.
+# The CA of the client port.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -153,7 +175,7 @@ metadata:
 spec:
   ca: {secretName: kvorum-authority}
 ---
-# All members share one: they are told apart by their names, not by their certificates.
+# The certificate of the client port, shared by all members. A joining pod also uses it as a client certificate.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -180,3 +202,34 @@ spec:
   usages: [client auth]
   privateKey: {algorithm: ECDSA, size: 256}
   issuerRef: {name: kvorum, kind: Issuer}
+---
+# The peer port has its own CA: a peer bypasses authentication, so no client certificate may be valid there.
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: kvorum-peer-ca
+spec:
+  isCA: true
+  commonName: kvorum-peer
+  secretName: kvorum-peer-ca
+  duration: 87600h
+  privateKey: {algorithm: ECDSA, size: 256}
+  issuerRef: {name: kvorum-self, kind: Issuer}
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: kvorum-peer
+spec:
+  ca: {secretName: kvorum-peer-ca}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: kvorum-peer
+spec:
+  secretName: kvorum-peer
+  usages: [server auth, client auth]
+  privateKey: {algorithm: ECDSA, size: 256}
+  dnsNames: ["*.kvorum-peers.kvorum.svc"]
+  issuerRef: {name: kvorum-peer, kind: Issuer}

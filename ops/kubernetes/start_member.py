@@ -111,6 +111,10 @@ def _connect(tls: TLS | None, urls: Sequence[str]) -> Client:
     return Client(urls, tls=tls, user=user, password=password, timeout=10.0)
 
 
+def _tls_files(folder: Path) -> TLS:
+    return TLS(ca=folder / "ca.crt", certificate=folder / "tls.crt", key=folder / "tls.key")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pod", required=True, help="this pod's name, such as kvorum-1")
@@ -120,9 +124,12 @@ def main() -> None:
     parser.add_argument("--founds", action="store_true", help="there is no cluster yet")
     parser.add_argument("--client-port", type=int, default=2379)
     parser.add_argument("--peer-port", type=int, default=2380)
-    parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for clients and members")
+    parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for the client port")
+    parser.add_argument("--peer-tls", type=Path, help="folder with the same files for the peer port (default: --tls)")
     parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="further flags of the member")
     args = parser.parse_args()
+    if args.peer_tls and not args.tls:
+        parser.error("--peer-tls requires --tls")
 
     stem, _, number = args.pod.rpartition("-")
     size = max(args.size, int(number) + 1)
@@ -141,10 +148,13 @@ def main() -> None:
     ]
     tls = None
     if args.tls:
-        certificate, key, ca = (args.tls / name for name in ("tls.crt", "tls.key", "ca.crt"))
-        tls = TLS(ca=ca, certificate=certificate, key=key)
-        for prefix in ("--", "--peer-"):
-            flags += [f"{prefix}cert-file={certificate}", f"{prefix}key-file={key}", f"{prefix}trusted-ca-file={ca}"]
+        tls = _tls_files(args.tls)
+        for prefix, files in (("--", tls), ("--peer-", _tls_files(args.peer_tls or args.tls))):
+            flags += [
+                f"{prefix}cert-file={files.certificate}",
+                f"{prefix}key-file={files.key}",
+                f"{prefix}trusted-ca-file={files.ca}",
+            ]
     if not (args.data_dir / "member" / "identity").exists():
         try:
             start = decide(pods, args.founds, partial(_connect, tls), time.sleep)

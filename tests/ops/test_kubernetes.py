@@ -1,6 +1,7 @@
 """Pods that find each other and replace a lost one: their start script, with real members on loopback addresses."""
 
 import contextlib
+import http.client
 import shutil
 import subprocess
 import sys
@@ -11,9 +12,11 @@ from typing import Any
 import pytest
 
 from kvorum import Client, EtcdError
+from kvorum.wire.tls import client_context
 from loadtest import processes
 from loadtest.launcher import Port, wait_until
 from ops.kubernetes.start_member import Pods, decide
+from tests.node.raft.peers.certificates import Authority
 
 ROOT = Path(__file__).parents[2]
 START = ROOT / "ops" / "kubernetes" / "start_member.py"
@@ -23,17 +26,19 @@ PATIENCE_S = 90.0
 class Pod:
     """One of three; its address is 127.0.0.10 and up."""
 
-    def __init__(self, folder: Path, number: int, ports: tuple[int, int]) -> None:
+    def __init__(self, folder: Path, number: int, ports: tuple[int, int], *options: str) -> None:
+        scheme = "https" if "--tls" in options else "http"
         self.data = folder / f"data-{number}"
         self.log_path = folder / f"{number}.log"
         self.address = f"127.0.0.{10 + number}:{ports[0]}"
         self._command = [
             *(sys.executable, str(START), f"--pod=kvorum-{number}", "--size=3", "--host=127.0.0.1{number}"),
             *(f"--data-dir={self.data}", f"--client-port={ports[0]}", f"--peer-port={ports[1]}"),
+            *options,
         ]
         self._flags = [
-            f"--listen-client-urls=http://{self.address}",
-            f"--listen-peer-urls=http://127.0.0.{10 + number}:{ports[1]}",
+            f"--listen-client-urls={scheme}://{self.address}",
+            f"--listen-peer-urls={scheme}://127.0.0.{10 + number}:{ports[1]}",
         ]
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -106,6 +111,37 @@ def test_a_pod_that_may_not_found_waits(pods: list[Pod]) -> None:
     pods[0].start(founds=False)
     wait_until(lambda: "waits for the others" in pods[0].log_path.read_text(), "a word of it", PATIENCE_S)
     assert not pods[0].data.exists()
+
+
+def test_each_port_accepts_only_certificates_of_its_own_ca(tmp_path: Path) -> None:
+    clients, peers = tmp_path / "clients", tmp_path / "peers"
+    for folder in (clients, peers):
+        folder.mkdir()
+        ca = Authority(folder, folder.name)
+        files = ca.certificate("member", ["127.0.0.10", "127.0.0.1"])
+        for file, name in ((ca.file, "ca.crt"), (files.certificate, "tls.crt"), (files.key, "tls.key")):
+            file.rename(folder / name)
+
+    def accepts(port: Port, folder: Path) -> bool:
+        context = client_context(
+            certificate=folder / "tls.crt", key=folder / "tls.key", verify=False, alpn=["http/1.1"]
+        )
+        connection = http.client.HTTPSConnection("127.0.0.10", port.number, context=context, timeout=PATIENCE_S)
+        with contextlib.closing(connection), contextlib.suppress(OSError):
+            connection.request("GET", "/version")
+            return connection.getresponse().status == 200
+        return False
+
+    with Port() as client_port, Port() as peer_port:
+        options = ("--size=1", "--tls", str(clients), "--peer-tls", str(peers))
+        pod = Pod(tmp_path, 0, (client_port.number, peer_port.number), *options)
+        pod.start(founds=True)
+        try:
+            wait_until(lambda: accepts(client_port, clients) and accepts(peer_port, peers), "both ports", PATIENCE_S)
+            assert not accepts(peer_port, clients)
+            assert not accepts(client_port, peers)
+        finally:
+            pod.kill()
 
 
 class Refusing:

@@ -71,3 +71,27 @@ def test_applying_them_again_lets_no_pod_found_a_cluster() -> None:
     assert source["optional"]
     assert source["name"] not in named("ConfigMap")
     assert f"create configmap {source['name']} --from-literal={source['key']}=" in MANIFESTS.read_text()
+
+
+def test_the_peer_ca_signs_no_other_certificate() -> None:
+    pod = named("StatefulSet")["kvorum"]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    words = container["command"][2].split()
+    (mount,) = (one for one in container["volumeMounts"] if one["mountPath"] == words[words.index("--peer-tls") + 1])
+    (secret,) = (one["secret"]["secretName"] for one in pod["volumes"] if one["name"] == mount["name"])
+    signers = {
+        one["spec"]["secretName"]: named("Issuer")[one["spec"]["issuerRef"]["name"]]["spec"]
+        for one in named("Certificate").values()
+    }
+    assert [name for name, signer in signers.items() if signer == signers[secret]] == [secret]
+    assert signers[signers[secret]["ca"]["secretName"]] == {"selfSigned": {}}
+
+
+def test_only_members_reach_the_peer_port() -> None:
+    template = named("StatefulSet")["kvorum"]["spec"]["template"]
+    members = {"matchLabels": template["metadata"]["labels"]}
+    names = {one["containerPort"]: one["name"] for one in template["spec"]["containers"][0]["ports"]}
+    policy = named("NetworkPolicy")["kvorum"]["spec"]
+    assert policy["podSelector"] == members
+    sources = [(names[one["port"]], rule.get("from")) for rule in policy["ingress"] for one in rule["ports"]]
+    assert sources == [("peer", [{"podSelector": members}]), ("client", None), ("metrics", None)]
