@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from kvorum.client.faults import TOKEN_REFUSED
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.cluster import running_cluster
 from loadtest.launcher import Kind
@@ -378,6 +379,21 @@ def test_a_tenant_sees_its_use_and_its_keys(page, api, tenants_port):
     page.get_by_label("Key", exact=True).fill("c")
     page.get_by_role("button", name="Create").click()
     page.get_by_text('tenant "alpha" is over its limit: keys is 2').wait_for()
+
+
+@pytest.mark.parametrize("text", TOKEN_REFUSED)
+def test_a_rejected_token_leads_to_the_login_form(page, text):
+    page.allowed = ["400 (Bad Request)"]
+    page.route("**/v3/kv/range", lambda route: route.fulfill(status=400, json={"code": 3, "message": text}))
+    page.goto("#/keys")
+    page.get_by_label("Password").wait_for()
+
+
+def test_a_watch_with_a_rejected_token_leads_to_the_login_form(page):
+    reply = {"result": {"created": True, "canceled": True, "cancel_reason": TOKEN_REFUSED[1]}}
+    page.route("**/v3/watch", lambda route: route.fulfill(body=json.dumps(reply) + "\n"))
+    page.goto("#/live")
+    page.get_by_label("Password").wait_for()
 
 
 def test_users_log_in_and_see_what_they_may(page, api, tenants_port):

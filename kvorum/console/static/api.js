@@ -5,6 +5,7 @@ import { after, fromBase64, toBase64 } from "/console/bytes.js";
 const TOKEN = "kvorum-token";
 const USER = "kvorum-user";
 const MOST_TRIES = 6;
+const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|no namespace is served/;
 
 export class ApiError extends Error {
   constructor(code, text) {
@@ -29,9 +30,12 @@ async function refused(reply, token) {
   } catch {
     // plain text, as the pages answer
   }
-  const error = new ApiError(code, text.trim() || `HTTP ${reply.status}`);
-  const isStranger = /user name is empty|invalid auth token|revision in header is old|no namespace is served/.test(error.message);
-  if (isStranger && token === sessionStorage.getItem(TOKEN)) {
+  return checkLogin(new ApiError(code, text.trim() || `HTTP ${reply.status}`), token);
+}
+
+/** Returns the error, and shows the login form if it means that `token` is missing or no longer valid. */
+function checkLogin(error, token) {
+  if (NEEDS_LOGIN.test(error.message) && token === sessionStorage.getItem(TOKEN)) {
     const before = user();
     signOut();
     on.login(before ? `${before}: ${error.message}` : "");
@@ -157,6 +161,7 @@ async function guarded(key, modified, operation) {
 export async function watch(key, end, start, signal) {
   const create = { key: toBase64(key || "\0"), prev_kv: true, ...(start && { start_revision: start }) };
   if (end) create.range_end = toBase64(end);
+  const token = sessionStorage.getItem(TOKEN);
   const reply = await send("watch", { create_request: create }, signal);
   const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
   const parts = [];
@@ -174,14 +179,14 @@ export async function watch(key, end, start, signal) {
       parts.push(value.slice(end + 1));
       const replies = lines.filter(Boolean).map((line) => JSON.parse(line));
       const failed = replies.find((one) => one.error);
-      if (failed) throw new ApiError(failed.error.code ?? failed.error.grpc_code, failed.error.message);
+      if (failed) throw checkLogin(new ApiError(failed.error.code ?? failed.error.grpc_code, failed.error.message), token);
       const results = replies.map((one) => one.result);
       const ended = results.find((one) => one.canceled);
       if (ended) {
         const compacted = Number(ended.compact_revision ?? 0);
         const error = new ApiError(11, ended.cancel_reason || (compacted ? `history was compacted up to revision ${compacted}` : "the watch has ended"));
         error.compacted = compacted;
-        throw error;
+        throw checkLogin(error, token);
       }
       return results.flatMap((one) =>
         (one.events ?? []).map((event) => ({
