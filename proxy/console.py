@@ -52,7 +52,7 @@ class ConsoleHttp:
         if elsewhere is not None:
             exchange.respond(*elsewhere)
         elif request.path.startswith((PREFIX, BETA_PREFIX)):
-            if is_from_elsewhere(request):
+            if request.is_cross_origin:
                 request.text(403, FROM_ELSEWHERE)
             else:
                 self._gateway.handle(request)
@@ -64,16 +64,6 @@ class ConsoleHttp:
             self._use.show(request)
         else:
             send_file(request, self._served)
-
-
-def is_from_elsewhere(request: Request) -> bool:
-    """Whether a page of another site has made a browser send this. The browser may be known by its certificate, or by
-    where it stands, and the page could change keys in its name."""
-    site = request.header(b"sec-fetch-site")  # browsers send it over TLS, and to localhost
-    if site is not None:
-        return site not in ("same-origin", "none")
-    origin = request.header(b"origin")
-    return origin is not None and origin.partition("://")[2].lower() != (request.header(b"host") or "").lower()
 
 
 class Use:

@@ -95,6 +95,16 @@ class Request:
         """The first value of a header field, or None."""
         return field_value(self.exchange.headers, name)
 
+    @property
+    def is_cross_origin(self) -> bool:
+        """Whether a browser sent this for a page of another origin. Such a page could write keys with the browser's
+        client certificate or network access."""
+        site = self.header(b"sec-fetch-site")  # browsers send it over TLS, and to localhost
+        if site is not None:
+            return site not in ("same-origin", "none")
+        origin = self.header(b"origin")
+        return origin is not None and origin.partition("://")[2].lower() != (self.header(b"host") or "").lower()
+
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
         """Answers with a whole reply."""
         self.exchange.respond(status, (*self.always, *headers), body)

@@ -16,6 +16,8 @@ Ask for a name listed in --host-whitelist (such as --host-whitelist {host!r}), o
 The check protects browsers on this network against DNS rebinding: CVE-2018-5702.
 """
 
+CROSS_ORIGIN_TEXT: Final = "cross-origin request rejected: the origin is not listed in --cors\n"
+
 
 class Access:
     """The rules of --cors and --host-whitelist. Empty, or with `*`, each allows everything."""
@@ -36,7 +38,13 @@ class Access:
         if exchange.method == "OPTIONS":
             exchange.respond(200, always, b"")
             return None
-        return Request(exchange, always)
+        request = Request(exchange, always)
+        # Browsers send a text/plain POST and a WebSocket handshake without a preflight, so omitting the CORS headers
+        # does not keep them from being executed.
+        if not always and _may_write(request) and request.is_cross_origin:
+            request.text(403, CROSS_ORIGIN_TEXT)
+            return None
+        return request
 
     def _cors_headers(self, exchange: Exchange) -> Fields:
         origin = ANY
@@ -50,6 +58,10 @@ class Access:
             (b"Access-Control-Allow-Methods", b"POST, GET, OPTIONS, PUT, DELETE"),
             (b"Access-Control-Allow-Origin", origin.encode()),
         )
+
+
+def _may_write(request: Request) -> bool:
+    return request.method not in ("GET", "HEAD") or request.header(b"upgrade") is not None
 
 
 def host_name(host: str) -> str:

@@ -98,3 +98,27 @@ def test_j30_tls_is_not_checked() -> None:
 )
 def test_host_name(host: str, name: str) -> None:
     assert host_name(host) == name
+
+
+@pytest.mark.parametrize(
+    ("method", "kind"), [("POST", {"Content-Type": "text/plain"}), ("GET", {"Upgrade": "websocket"})]
+)
+@pytest.mark.parametrize(
+    ("source", "admitted"),
+    [
+        ({}, True),
+        ({"Origin": "http://a.b", "Sec-Fetch-Site": "cross-site"}, True),
+        ({"Origin": "http://member:2379"}, True),  # the console
+        ({"Origin": "https://ingress", "Sec-Fetch-Site": "same-origin"}, True),
+        ({"Origin": "http://x.y"}, False),
+        ({"Origin": "http://member:8080", "Sec-Fetch-Site": "same-site"}, False),
+        ({"Origin": "null"}, False),
+    ],
+)
+def test_j29_an_unlisted_origin_cannot_call_the_api(
+    method: str, kind: dict[str, str], source: dict[str, str], admitted: bool
+) -> None:
+    exchange = FakeExchange(method, "/v3/kv/put", {"Host": "member:2379", **kind, **source})
+    assert Access().admit(exchange) is not None
+    assert (Access(cors=["http://a.b"]).admit(exchange) is not None) == admitted
+    assert (exchange.status == 403) != admitted
