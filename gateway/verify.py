@@ -28,6 +28,7 @@ def verifier(trusted_ca_file: str, domain: str) -> Verify:
             raise StartFailed(f"open {trusted_ca_file}: {(error.strerror or str(error)).lower()}") from None
         # Python 3.13 and later refuse certificates that lack a key identifier, as other programs here and Go do not.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold only an intermediate CA
 
     def verify(endpoint: Endpoint) -> None:
         with socket.create_connection((endpoint.host, endpoint.port), TIMEOUT_S) as connection:

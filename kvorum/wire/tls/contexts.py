@@ -57,6 +57,8 @@ class GuardedContext(ssl.SSLContext):
         context.sslobject_class = GuardedSession
         context.sslsocket_class = GuardedSocket
         context.minimum_version = ssl.TLSVersion.TLSv1_2
+        # As in Go, every certificate of the CA file is a trust anchor. OpenSSL's default requires a self-signed root.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         return context
 
     def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *rest: Any, **more: Any) -> ssl.SSLObject:
