@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.frames import CHECKPOINT_ASK, Kind, Process
 from kvorum.node.links.link import Streams
-from kvorum.node.raft.core import Message, Snapshot
+from kvorum.node.raft.core import ConfState, Message, Snapshot
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.snapshots.outgoing import Outgoing
 from kvorum.node.raft.storage import LogStorage
@@ -17,6 +18,10 @@ from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import Disk, LogWriter
+
+RETAINED_BYTES: Final = 320_000_000
+"""The size limit of the WAL, unless --max-wals retains more; it equals that flag's default. A limit in entries is not
+enough, since one entry can take megabytes."""
 
 
 class Retention:
@@ -47,15 +52,42 @@ class Retention:
         self._logger = logger
         self._remove = remove
         self._outgoing = Outgoing()
+        self._flushed = 0
         self.storage = LogStorage(log, self._offer)
         """The log as the core reads it."""
 
     def on_flushed(self, flushed: int) -> None:
         """The store is on disk up to `flushed`: what the log needs no more may go."""
-        log = self._log
+        self._flushed = flushed
+        self._trim()
+
+    def _trim(self) -> None:
+        """Compacts the log if it exceeds its limit in entries or in bytes."""
+        log, flushed = self._log, self._flushed
         state = self._members.state_at(flushed)
-        if flushed - log.snapshot.index < self._config.snapshot_count:
+        if flushed < log.snapshot.index:  # a received snapshot is about to replace the store
             return
+        is_due = flushed - log.snapshot.index >= self._config.snapshot_count
+        compact = self._excess_index()
+        if is_due:
+            compact = max(compact, flushed - self._config.snapshot_catchup_entries)
+        if (floor := self._outgoing.floor) is not None:
+            compact = min(compact, floor)  # the receiver of that checkpoint continues with the log
+        if (is_due or compact > log.snapshot.index) and not self._record_snapshot(flushed, state):
+            return
+        if compact > 0:
+            self.storage.compact(compact)
+            released = log.release(compact, self._config.max_wals)
+            if is_due or released:
+                self._logger.info("compacted Raft logs", compact_index=compact, files=released)
+            if released:
+                self._disk.run(log.remove_released)
+
+    def _excess_index(self) -> int:
+        return min(self._flushed, self._log.excess_index(RETAINED_BYTES, self._config.max_wals))
+
+    def _record_snapshot(self, flushed: int, state: ConfState) -> bool:
+        log = self._log
         term = log.term_of(flushed)
         assert term is not None, "the store flushed an index that the log does not know"
         self._logger.info("triggering snapshot", local_member_snapshot_index=log.snapshot.index, applied_index=flushed)
@@ -63,21 +95,17 @@ class Retention:
             self._writer.write_snapshot(flushed, term, state)
         except LogFull as error:
             self._logger.warn("cannot compact Raft logs: there is no room for the log", error=str(error))
-            return
+            return False
         self._logger.info("saved snapshot to disk", snapshot_index=flushed)
-        compact = flushed - self._config.snapshot_catchup_entries
-        if (floor := self._outgoing.floor) is not None:
-            compact = min(compact, floor)  # whoever starts from that checkpoint goes on with the log
-        if compact > 0:
-            self.storage.compact(compact)
-            released = log.release(compact, self._config.max_wals)
-            self._logger.info("compacted Raft logs", compact_index=compact, files=released)
-            if released:
-                self._disk.run(log.remove_released)
+        return True
 
     def _offer(self, least_index: int) -> Snapshot | None:
-        """For a member that lags behind the log. It refuses one whose configuration does not name it."""
-        return self._outgoing.snapshot(self._now(), max(least_index, self._members.last_change))
+        """For a member that lags behind the log. It refuses one whose configuration does not name it.
+
+        A checkpoint that holds the log above its size limit is not offered again: a member that fails every transfer
+        would pin the log forever.
+        """
+        return self._outgoing.snapshot(self._now(), max(least_index, self._members.last_change, self._excess_index()))
 
     def ask_apply(self) -> None:
         """Has apply make a checkpoint, if the core wanted one that is not there."""
@@ -107,3 +135,4 @@ class Retention:
         """Lets go of checkpoints that nobody needs any more."""
         for path in self._outgoing.expire(self._now()):
             self._disk.run(partial(self._remove, path))
+            self._trim()

@@ -343,6 +343,18 @@ class WriteAheadLog:
         header = segment.file.read(offsets[place], HEADER_BYTES)
         return offsets[place] + record_size(int.from_bytes(header[4:8], "little"))
 
+    def excess_index(self, max_bytes: int, max_segments: int) -> int:
+        """The index up to which `release` must go for the log to fit in `max_bytes`, or in `max_segments` segments if
+        those are larger. 0 if it fits, or if `max_segments` is 0."""
+        segments = self._segments
+        size_bytes = sum(segment.capacity for segment in segments)
+        index = oldest = 0
+        while size_bytes > max_bytes and 0 < max_segments < len(segments) - oldest:
+            size_bytes -= segments[oldest].capacity
+            oldest += 1
+            index = max(index, segments[oldest].first_index - 1)
+        return index
+
     def release(self, index: int, max_segments: int) -> list[str]:
         """Entries up to `index` are no longer needed: let go of the oldest segments that hold no others.
 

@@ -1,0 +1,57 @@
+"""The WAL's size is bounded even if it holds far fewer entries than --snapshot-count."""
+
+from contextlib import closing
+
+import pytest
+
+from kvorum.node.links.frames import CHECKPOINT, FLUSHED, Kind
+from kvorum.node.raft import retention
+from tests.node.raft.driver_group import KIB, MEMBERS, SEGMENT_BYTES, A, C, Group, founded, proposal
+
+
+@pytest.fixture(autouse=True)
+def small_limit(monkeypatch):
+    monkeypatch.setattr(retention, "RETAINED_BYTES", 5 * SEGMENT_BYTES)
+
+
+def write_segments(group, count, *, flushed=True):
+    for _ in range(2 * count):
+        group[A].propose(proposal(30 * KIB))
+        group.tick()
+        if flushed:
+            group[A].tell(Kind.FLUSHED, FLUSHED.pack(group[A].wal.last_index))
+
+
+@pytest.mark.parametrize(("max_wals", "segments"), [(1, 5), (5, 5), (8, 8), (0, 20)])
+def test_large_entries_are_released(tmp_path, max_wals, segments):
+    with closing(Group(tmp_path, f"--max-wals={max_wals}")) as group:
+        leader = group.elect(A)
+        write_segments(group, 20)
+        assert leader.wal.segment_count == segments
+
+
+def test_entries_that_the_store_has_not_flushed_are_retained(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        write_segments(group, 20, flushed=False)
+        leader.tell(Kind.FLUSHED, FLUSHED.pack(10))
+        assert 1 < leader.wal.first_index <= 11
+
+
+def test_a_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        group.network.cut = {C}
+        write_segments(group, 10)
+        group.network.cut = set()
+        group.tick(5)
+        index = leader.wal.last_index
+        members = founded(*MEMBERS).state().SerializeToString()
+        leader.tell(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
+        write_segments(group, 10)
+        assert leader.wire.snapshots
+        assert leader.wal.first_index <= index + 1, "a transfer in flight needs the entries that follow it"
+        for _ in range(35):
+            leader.driver.on_snapshot_sent(C, False)
+            group.tick(10)
+        assert leader.wal.segment_count == 5
