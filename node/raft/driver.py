@@ -77,7 +77,7 @@ class Driver:
 
     `remotes` are the other members as far as they are known before the log tells who they are: a member that joins
     answers the leader there. `finish(why)` ends the member for good, `restart(why)` begins a new generation; nothing is
-    to be called after them.
+    to be called after them. `storage_error(now)` describes a stall of the WAL's disk, if there is one.
     """
 
     def __init__(
@@ -98,6 +98,7 @@ class Driver:
         finish: Callable[[str], None],
         restart: Callable[[str], None],
         indexes: SharedIndexes,
+        storage_error: Callable[[float], str] = lambda _now: "",
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -112,6 +113,7 @@ class Driver:
         self._logger = logger
         self._finish = finish
         self._restart = restart
+        self._storage_error = storage_error
         self._fronts = [Process.FRONT + i for i in range(config.front_workers)]
         self._request_timeout_s = config.request_timeout_s
         self._writer = LogWriter(log, disk, self._deliver, self._snapshot_recorded, now, logger)
@@ -526,6 +528,7 @@ class Driver:
             "term": term,
             "leader": leader,
             "committed": commit,
+            "storage_error": self._storage_error(self._now()),
             "is_learner": self._members.is_learner,
             "connected_since": list(self._members.connected_since().items()),
             "metrics": {

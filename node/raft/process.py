@@ -11,12 +11,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
 from kvorum import malloc
+from kvorum.lifeline import Lifeline
 from kvorum.log import Logger
 from kvorum.node import snapshot_places as places
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
+from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.hash_asks import HashAsks
 from kvorum.node.raft.peers.identity import PeerIdentity
@@ -25,6 +27,7 @@ from kvorum.node.raft.snapshots.receiver import LogStanding, SnapshotReceiver
 from kvorum.node.raft.snapshots.sending import SnapshotSending
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.start import Stopped, open_log
+from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.log import WriteAheadLog
 
 LATE_TICKS: Final = 2
@@ -100,7 +103,13 @@ class RaftProcess:
     """The shell: what arrives goes to the driver, and the clock ticks."""
 
     def __init__(
-        self, child: ChildContext, links: Links, log: WriteAheadLog, logger: Logger, fail: event_loop.Fail
+        self,
+        child: ChildContext,
+        links: Links,
+        log: WriteAheadLog,
+        logger: Logger,
+        fail: event_loop.Fail,
+        watchdog: DiskWatchdog,
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.links = links
@@ -160,6 +169,7 @@ class RaftProcess:
             finish=child.lifeline.finished,
             restart=child.lifeline.restart,
             indexes=child.indexes,
+            storage_error=watchdog.error,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s
@@ -224,16 +234,25 @@ def main(child: ChildContext) -> None:
     """Runs the raft process until the supervisor says stop."""
     sys.setswitchinterval(THREAD_SWITCH_S)
     malloc.keep_large_buffers()  # a batch of 1 MiB to a member costs 0.4 ms instead of 1.8
+    activity = DiskActivity()
+    # Neither a logger nor a lifeline is thread-safe, so the watchdog has its own.
+    watchdog = DiskWatchdog(activity, Logger.open(child.config.log), Lifeline(child.lifeline.fileno()).beat)
+    with watchdog.running():
+        _run(child, activity, watchdog)
+
+
+def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) -> None:
     logger = Logger.open(child.config.log)
     try:
-        log = open_log(child, logger)
+        log = open_log(child, logger, activity)
     except Stopped:
         return
     places.settle(child.config.snap_path, log.snapshot.index, places.Files())
 
     def build(fail: event_loop.Fail) -> RaftProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
-        raft = RaftProcess(child, Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts]), log, logger, fail)
+        links = Links(child.run_dir, Process.RAFT, [Process.APPLY, *fronts])
+        raft = RaftProcess(child, links, log, logger, fail, watchdog)
         child.lifeline.ready()
         return raft
 

@@ -1,9 +1,10 @@
-"""A leader that a disk of its own fails is of no use to anybody: it hands its leadership on to one that may do better.
+"""Transfers leadership away from a leader whose WAL is full or hangs, or whose apply process makes no progress.
 
-For the log that is sure: a quorum has what this member could not write. Apply may only be busy with a request that
-takes many seconds. The others are busy with the same then, and another leader would give all leases their full time
-again, for nothing. So leadership goes to a member whose apply has left this one's behind for an election timeout, if
-there is one.
+A transfer helps only if other members do better. If all disks are slow, or all members execute the same long request,
+an election would only interrupt reads and renew every lease. So a quorum must have committed entries that this WAL
+lacks, or another member must have applied more; unless the WAL is full, that must have lasted for an election timeout.
+
+A sync that blocks the event loop needs no transfer: heartbeats stop, and the followers elect another leader.
 """
 
 from __future__ import annotations
@@ -43,12 +44,16 @@ class Stalls:
         self._ask = ask
         self._stands_at = 0  # the last entry that apply executed, when the others were asked
         self._ahead: dict[int, float] = {}  # since when the others are known to have executed more
+        self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
 
     def tick(self, node: RawNode) -> None:
         """A heartbeat interval has passed, and this member leads."""
         delivery = self._delivery
         if self._writer.stalled and node.commit > self._log.last_index:
             why = "there is no room for the log"
+            to = self._members.successor(node)
+        elif self._sync_hangs(node):
+            why = "WAL sync is stalled"
             to = self._members.successor(node)
         elif delivery.stands_still(self._patience_s):
             why = "apply makes no progress"
@@ -64,6 +69,14 @@ class Stalls:
         """The apply of another member has executed the log up to `index`, or further."""
         if index > self._stands_at:
             self._ahead.setdefault(member, self._now())
+
+    def _sync_hangs(self, node: RawNode) -> bool:
+        own = node.progress.get(node.id)
+        if not self._writer.syncing or own is None or node.commit <= own.match:
+            return False
+        if self._wal_behind[:2] != (node.term, own.match):
+            self._wal_behind = (node.term, own.match, self._now())
+        return self._now() - self._wal_behind[2] >= self._patience_s
 
     def _overtaken_by(self, node: RawNode) -> set[int]:
         executed = self._delivery.executed

@@ -23,6 +23,7 @@ from kvorum.node.raft import changes
 from kvorum.node.raft.core import RaftConfig
 from kvorum.node.raft.core.change import decode_change, encode_change
 from kvorum.node.raft.core.messages import Entry, EntryType, HardState
+from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
@@ -56,14 +57,14 @@ class LogMismatch(Exception):
     """The log and the store do not belong together; the member must not start."""
 
 
-def open_log(child: ChildContext, logger: Logger) -> WriteAheadLog:
+def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None = None) -> WriteAheadLog:
     """The member's log; a new one when there is none.
 
     Raises LogDamaged, LogLocked and OSError; LogFull when a new one finds no room. One that exists waits for it, and
     raises Stopped if it waits in vain.
     """
     config = child.config
-    directory = DiskDirectory(Path(config.wal_path))
+    directory = DiskDirectory(Path(config.wal_path), activity)
     fsync = not config.unsafe_no_fsync
     metadata = METADATA.pack(child.member_id, child.cluster_id)
     if holds_log(directory):

@@ -32,7 +32,7 @@ and the last one did not keep others waiting for long. On a busy machine a sync 
 the hand-over to a thread does so still more."""
 
 MAX_RESPONSES: Final = 100
-"""What waits to be said beside work that finds no room."""
+"""Responses that are retained while the disk is full or hangs."""
 
 RETRY_S: Final = 0.5
 """What found no room in the log is tried again after this."""
@@ -200,6 +200,8 @@ class LogWriter:
         Written for each batch it would double what a put costs the log.
         """
         self._note_sync()
+        if len(self._responses) > MAX_RESPONSES:  # each heartbeat adds some while a sync hangs
+            self._responses = _latest(self._responses)
         if self._work and now >= self._retry_at:
             self._retry_at = now + RETRY_S
             while self._work and self._append(self._work[0]):
@@ -272,8 +274,6 @@ class LogWriter:
             if error is not None:
                 raise error
             self._synced(took_s)
-            if took_s > SLOW_SYNC_S:
-                self._logger.warn("slow fdatasync", took=f"{took_s:.3f}s", expected_duration=f"{SLOW_SYNC_S:g}s")
             self.syncing = False
             if not self._unsynced:
                 later = self._take()  # came meanwhile, and had nothing to sync
@@ -290,6 +290,8 @@ class LogWriter:
 
     def _synced(self, took_s: float) -> None:
         self.fsync_s.observe(took_s)
+        if took_s > SLOW_SYNC_S:
+            self._logger.warn("slow fdatasync", took=f"{took_s:.3f}s", expected_duration=f"{SLOW_SYNC_S:g}s")
         self._syncs_s.append(took_s)
         self._may_wait = took_s < LONGEST_WAIT_S and min(self._syncs_s) < FAST_SYNC_S
         self.syncs_fast = took_s < FAST_SYNC_S

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogLocked
 
 _MAX_PARTS: Final = 1024  # IOV_MAX of Linux
@@ -56,21 +57,22 @@ def keep_names(directory: Path) -> None:
 class DiskFile:
     """A `files.File` on a file descriptor."""
 
-    __slots__ = ("_fd",)
+    __slots__ = ("_call", "_fd")
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, activity: DiskActivity | None = None) -> None:
+        self._call = (activity or DiskActivity()).call
         self._fd = fd
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
 
     def read(self, offset: int, length: int) -> bytes:
-        data = os.pread(self._fd, length, offset)
+        data = self._call(os.pread, self._fd, length, offset)
         if len(data) == length or not data:
             return data
         chunks = [data]  # the kernel may return less than asked (2 GiB at most) without the file being at its end
         got = len(data)
-        while got < length and (data := os.pread(self._fd, length - got, offset + got)):
+        while got < length and (data := self._call(os.pread, self._fd, length - got, offset + got)):
             chunks.append(data)
             got += len(data)
         return b"".join(chunks)
@@ -78,12 +80,12 @@ class DiskFile:
     def write(self, offset: int, parts: Sequence[bytes]) -> None:
         if len(parts) > _MAX_PARTS:
             parts = [b"".join(parts)]
-        written = os.pwritev(self._fd, parts, offset)
+        written = self._call(os.pwritev, self._fd, parts, offset)
         if written != sum(map(len, parts)):
             rest = memoryview(b"".join(parts))[written:]
             offset += written
             while rest:
-                written = os.pwrite(self._fd, rest, offset)
+                written = self._call(os.pwrite, self._fd, rest, offset)
                 rest = rest[written:]
                 offset += written
 
@@ -92,20 +94,20 @@ class DiskFile:
         if needed > 0:
             # A file system takes what it has before it says that this is not enough: for that moment everyone else on
             # the disk would find it full, and this member raise its alarm.
-            disk = os.fstatvfs(self._fd)
+            disk = self._call(os.fstatvfs, self._fd)
             if disk.f_blocks and disk.f_bavail * disk.f_frsize < needed:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            os.posix_fallocate(self._fd, 0, size)
+            self._call(os.posix_fallocate, self._fd, 0, size)
 
     def truncate(self, size: int) -> None:
-        os.ftruncate(self._fd, size)
+        self._call(os.ftruncate, self._fd, size)
 
     def begin_sync(self, offset: int, length: int) -> None:
         if _sync_file_range is not None:  # what it says does not matter: `sync` meets the same error
-            _sync_file_range(self._fd, offset, length, _SYNC_FILE_RANGE_WRITE)
+            self._call(_sync_file_range, self._fd, offset, length, _SYNC_FILE_RANGE_WRITE)
 
     def sync(self) -> None:
-        os.fdatasync(self._fd)
+        self._call(os.fdatasync, self._fd)
 
     def forget(self) -> None:
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -120,9 +122,11 @@ class DiskDirectory:
     Raises LogLocked when another open directory holds the lock, also one of this process; OSError otherwise.
     """
 
-    __slots__ = ("_fd", "path")
+    __slots__ = ("_activity", "_call", "_fd", "path")
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, activity: DiskActivity | None = None) -> None:
+        self._activity = activity or DiskActivity()
+        self._call = self._activity.call
         self.path = path
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -140,19 +144,19 @@ class DiskDirectory:
 
     def create(self, name: str) -> DiskFile:
         flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-        return DiskFile(os.open(name, flags, 0o600, dir_fd=self._fd))
+        return DiskFile(self._call(os.open, name, flags, 0o600, dir_fd=self._fd), self._activity)
 
     def open(self, name: str) -> DiskFile:
-        return DiskFile(os.open(name, os.O_RDWR | os.O_CLOEXEC, dir_fd=self._fd))
+        return DiskFile(self._call(os.open, name, os.O_RDWR | os.O_CLOEXEC, dir_fd=self._fd), self._activity)
 
     def rename(self, old: str, new: str) -> None:
-        os.rename(old, new, src_dir_fd=self._fd, dst_dir_fd=self._fd)
+        self._call(os.rename, old, new, src_dir_fd=self._fd, dst_dir_fd=self._fd)
 
     def remove(self, name: str) -> None:
-        os.unlink(name, dir_fd=self._fd)
+        self._call(os.unlink, name, dir_fd=self._fd)
 
     def sync(self) -> None:
-        os.fsync(self._fd)
+        self._call(os.fsync, self._fd)
 
     def close(self) -> None:
         os.close(self._fd)

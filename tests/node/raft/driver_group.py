@@ -53,6 +53,7 @@ class HeldDisk:
     def __init__(self, log: WriteAheadLog, now: Callable[[], float]) -> None:
         self._log = log
         self._now = now
+        self.hangs = False
         self.waiting: deque[tuple[float, Callable[[BaseException | None, float], None]]] = deque()
 
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
@@ -66,7 +67,7 @@ class HeldDisk:
 
     def finish(self) -> bool:
         """Ends the sync under way, if any."""
-        if not self.waiting:
+        if self.hangs or not self.waiting:
             return False
         self._log.sync()
         began, done = self.waiting.popleft()

@@ -1,0 +1,62 @@
+"""Reports a hung WAL disk while it hangs. This needs a thread: the blocked call may be in raft's event loop."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from kvorum.log import Logger
+from kvorum.node.raft.wal.activity import DiskActivity
+
+STALL_S: Final = 2.0
+"""A system call that is in flight for this long counts as a stall."""
+
+CHECK_INTERVAL_S: Final = 0.5
+LOG_INTERVAL_S: Final = 5.0
+
+
+class DiskWatchdog:
+    """During a stall `beat` tells the supervisor that the process is alive. A restart would block on the same disk,
+    and the member could no longer serve its health endpoints."""
+
+    def __init__(self, activity: DiskActivity, logger: Logger, beat: Callable[[float], None]) -> None:
+        self._activity = activity
+        self._logger = logger
+        self._beat = beat
+        self._logged_at: float | None = None
+
+    def error(self, now: float) -> str:
+        """Describes the current stall; empty if there is none. Any thread may call this."""
+        began, call = self._activity.oldest() or (now, "")
+        return f"WAL {call} has been blocked for {now - began:.1f} s" if now - began >= STALL_S else ""
+
+    def check(self, now: float) -> None:
+        """Logs a stall at intervals, and its end."""
+        if error := self.error(now):
+            self._beat(now)
+            if self._logged_at is None or now - self._logged_at >= LOG_INTERVAL_S:
+                self._logged_at = now
+                self._logger.warn("WAL disk is stalled", error=error)
+        elif self._logged_at is not None:
+            self._logged_at = None
+            self._logger.info("WAL disk has recovered")
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Runs the checks in a thread."""
+        stopped = threading.Event()
+
+        def run() -> None:
+            while not stopped.wait(CHECK_INTERVAL_S):
+                self.check(time.monotonic())
+
+        thread = threading.Thread(target=run, name="wal-watchdog")
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join()
