@@ -126,6 +126,8 @@ class Server:
         self.kind = kind
         self.name = name
         self.flags = dict(flags or {})
+        self.environment: dict[str, str] = {}
+        """Additional environment variables for the next start."""
         self.data_dir = directory / "data"
         self.log_path = directory / f"{kind.value}.log"
         self._ports = [Port(), Port()]
@@ -176,7 +178,11 @@ class Server:
         self._log = self.log_path.open("ab")
         self._ready_from = self._log.tell()
         self._process = subprocess.Popen(
-            self.command(), stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log, env=server_environment()
+            self.command(),
+            stdin=subprocess.DEVNULL,
+            stdout=self._log,
+            stderr=self._log,
+            env=server_environment() | self.environment,
         )
 
     def is_ready(self) -> bool:

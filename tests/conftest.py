@@ -1,6 +1,7 @@
 """What holds for all tests: the live and the long ones are marked, and a failure shows the logs of its servers."""
 
 import os
+import random
 import sys
 from collections.abc import Generator
 
@@ -9,6 +10,7 @@ from hypothesis import HealthCheck, settings
 
 from loadtest.launcher import COMPILED
 from tests.live import is_live, is_long
+from tests.seeds import FRESH, seed
 from tests.servers import attach_logs
 
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
@@ -19,8 +21,21 @@ if sys.dont_write_bytecode:
     os.environ["PYTHONPYCACHEPREFIX"] = str(COMPILED)
 
 # A busy machine is slow, and no test asserts a duration.
-settings.register_profile("kvorum", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "kvorum", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not FRESH, print_blob=True
+)
 settings.load_profile("kvorum")
+
+SEED = seed("KVORUM_TEST_SEED")
+
+
+def pytest_report_header() -> str:
+    return f"KVORUM_TEST_SEED={SEED}"
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Seeds the global generator for each test, independently of the tests that ran before."""
+    random.seed(f"{SEED} {item.nodeid}")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -2,7 +2,7 @@
 
 `KVORUM_CLUSTER_SECONDS=N` sets how long faults go on, `KVORUM_CRASH_SEED=S` replays their choice (the moments are the
 machine's). After each fault it prints how long after its beginning and after its end writes were answered again: they
-should be within about two election timeouts, which are 2 s here.
+should be within about two election timeouts, which are 2 s here. Every other round has delayed syncs.
 
 The reference, put in kvorum's place by KVORUM_SUBJECT, can fail: see `test_crash.py`.
 """
@@ -10,17 +10,21 @@ The reference, put in kvorum's place by KVORUM_SUBJECT, can fail: see `test_cras
 import os
 import random
 import time
+from contextlib import closing
 from pathlib import Path
 
 from loadtest import processes
+from loadtest.cluster import Cluster
 from loadtest.launcher import Kind, wait_until
 from tests.crash.clients import Clients, Lives
 from tests.crash.faults import Scene, drawn, lasting
+from tests.crash.sync_delay import SyncDelay
 from tests.crash.verify import verify
-from tests.servers import SUBJECT, start_kvorum_cluster
+from tests.seeds import seed
+from tests.servers import SUBJECT
 
 SECONDS = float(os.environ.get("KVORUM_CLUSTER_SECONDS", "15"))
-SEED = int(os.environ.get("KVORUM_CRASH_SEED", random.SystemRandom().randrange(1 << 32)))
+SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_S = 30.0
 PACE_S = 0.02
 FLAGS = {
@@ -44,14 +48,20 @@ def test_faults_lose_and_repeat_nothing(tmp_path: Path) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
     choose = random.Random(SEED)
     lives = Lives(3, lasting=SUBJECT is Kind.KVORUM)
-    with start_kvorum_cluster(3, FLAGS, relayed=True, directory=tmp_path) as cluster:
+    with closing(Cluster(SUBJECT, tmp_path, 3, FLAGS, relayed=True)) as cluster:
+        delays = [SyncDelay(member) for member in cluster.members]
+        cluster.start()
         clients = Clients(cluster.addresses, SEED, lives, pace_s=PACE_S, probes=True)
         scene = Scene(cluster, lives, choose)
         faults = drawn(choose, bool(processes.children(cluster.members[0].pid)))
         until = time.monotonic() + SECONDS
+        round_number = 0
         try:
             served_again(clients, time.monotonic())
             while time.monotonic() < until and not clients.failed.is_set():
+                for delay in delays:
+                    delay.set_for_round(round_number, choose)
+                round_number += 1
                 clients.failed.wait(choose.uniform(0.1, 1.0))
                 with lasting(next(faults), scene) as what:
                     began_s = time.monotonic()

@@ -2,7 +2,7 @@
 
 `KVORUM_CRASH_ROUNDS=N` sets the number of crashes, `KVORUM_CRASH_SEED=S` replays the choices of a run (the moments of
 the kills are the machine's). A crash takes one of the member's processes, the root alone, or all at once; the member
-must come back by itself after the first, and on its data after the others.
+must come back by itself after the first, and on its data after the others. Every other round has delayed syncs.
 """
 
 import functools
@@ -19,11 +19,13 @@ from loadtest import processes
 from loadtest.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.crash.clients import PREFIX, Clients, Lives
+from tests.crash.sync_delay import SyncDelay
 from tests.crash.verify import verify
+from tests.seeds import seed
 from tests.servers import SUBJECT, start
 
 ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "5"))
-SEED = int(os.environ.get("KVORUM_CRASH_SEED", random.SystemRandom().randrange(1 << 32)))
+SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_S = 30.0
 
 
@@ -94,9 +96,12 @@ def under_load(clients: Clients, choose: random.Random) -> None:
 def test_crashes_lose_and_repeat_nothing(server: Server) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
     choose = random.Random(SEED)
+    delay = SyncDelay(server)
+    server.restart()
     clients = clients_of(server)
     try:
         for round_number in range(ROUNDS):
+            delay.set_for_round(round_number, choose)
             under_load(clients, choose)
             print(f"round {round_number}: {crash(server, choose)}; {clients.acknowledged} acknowledged")
         under_load(clients, choose)

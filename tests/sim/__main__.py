@@ -7,6 +7,7 @@ import os
 import sys
 from pathlib import Path
 
+from tests.seeds import seed
 from tests.sim.seeds import REPOSITORY, Report, hash_seed, replay, run_seeds
 
 TRACE_LINES = 400
@@ -16,7 +17,7 @@ def main() -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(prog="tests.sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds")
-    parser.add_argument("--first", type=int, default=1, help="the first of them")
+    parser.add_argument("--first", type=int, help="the first seed; default: 1, or random with KVORUM_FRESH_SEEDS=1")
     parser.add_argument("--seed", type=int, help="one seed, with its trace")
     parser.add_argument("--lines", type=int, default=TRACE_LINES, help="how many lines of the trace, from its end")
     arguments = parser.parse_args()
@@ -28,7 +29,8 @@ def main() -> int:
             os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
         outcome = replay(arguments.seed, arguments.lines)
         return 1 if outcome.problems else 0
-    report: Report = run_seeds(range(arguments.first, arguments.first + arguments.seeds), print)
+    first = seed("KVORUM_SIM_FIRST_SEED") if arguments.first is None else arguments.first
+    report: Report = run_seeds(range(first, first + arguments.seeds), print)
     print(report.text())
     return 1 if report.failures else 0
 

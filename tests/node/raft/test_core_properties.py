@@ -8,9 +8,10 @@ import os
 
 import pytest
 
+from tests import seeds
 from tests.node.raft.core_trouble import TroubledGroup
 
-FIRST = int(os.environ.get("KVORUM_RAFT_FIRST_SEED", "0"))
+FIRST = seeds.seed("KVORUM_RAFT_FIRST_SEED", 0)
 SEEDS = int(os.environ.get("KVORUM_RAFT_SEEDS", "80"))
 STEPS = 8000
 

@@ -18,12 +18,13 @@ from tests.kvorum.client.faults.disturbances import NEEDED, ClientLinks, Scene, 
 from tests.kvorum.client.faults.judge import history, judge_turns, judge_watch, judge_writes
 from tests.kvorum.client.faults.program import TURNS
 from tests.kvorum.client.faults.running import END_S, GoTurns, Programs
+from tests.seeds import seed
 from tests.servers import start_kvorum_cluster, start_reference_cluster
 
 SECONDS = float(os.environ.get("KVORUM_CLIENT_SECONDS", "0"))
 """What is needed comes in any case."""
 
-SEED = int(os.environ.get("KVORUM_CRASH_SEED", random.SystemRandom().randrange(1 << 32)))
+SEED = seed("KVORUM_CRASH_SEED")
 PROGRAMS = 3
 LASTS_S = (0.2, 1.0, 1.8)
 

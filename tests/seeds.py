@@ -1,0 +1,17 @@
+"""Seeds of randomized tests: fixed, so that a failure repeats, unless `KVORUM_FRESH_SEEDS=1` requests new ones."""
+
+import os
+import random
+
+FRESH = os.environ.get("KVORUM_FRESH_SEEDS") == "1"
+
+
+def seed(variable: str, fixed: int = 1) -> int:
+    """The value of an environment variable if it is set, else a fresh seed or `fixed`.
+
+    A fresh seed is printed and stored in the variable, so that one value replays the whole run.
+    """
+    if FRESH and variable not in os.environ:
+        os.environ[variable] = str(random.SystemRandom().randrange(1 << 32))
+        print(f"{variable}={os.environ[variable]}", flush=True)
+    return int(os.environ.get(variable, fixed))
