@@ -1,0 +1,75 @@
+"""A cluster as it is deployed: three members, mTLS and authentication, with proxies in front of it."""
+
+import contextlib
+import datetime
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from kvorum import TLS, Client
+from loadtest.cluster import Cluster
+from loadtest.launcher import Kind, Server, reference_tool
+from loadtest.proxies import running_proxy
+from ops.certificates import AUTHORITY, Validity, Wanted, provide
+
+PASSWORD = "secret"
+
+
+class SecureCluster(Cluster):
+    """The client certificate has no common name, so every client needs a token."""
+
+    def __init__(self, directory: Path, flags: Mapping[str, str]) -> None:
+        super().__init__(Kind.KVORUM, directory, 3, flags)
+        self.directory = directory
+        wanted = [Wanted("server", ("127.0.0.1",)), Wanted("client", (), has_common_name=False)]
+        provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+        ca = f"{directory}/{AUTHORITY}.pem"
+        self.tls = TLS(ca, f"{directory}/client.pem", f"{directory}/client.key")
+        self._client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
+        self._server_flags = {
+            "trusted-ca-file": ca,
+            "cert-file": f"{directory}/server.pem",
+            "key-file": f"{directory}/server.key",
+        }
+        mutual = self._server_flags | {"client-cert-auth": "true"}
+        for member in self.members:
+            member.flags = {name: value.replace("http://", "https://") for name, value in member.flags.items()}
+            member.flags |= mutual | {f"peer-{name}": value for name, value in mutual.items()}
+            member.flags |= {
+                "listen-client-urls": f"https://{member.address}",
+                "advertise-client-urls": f"https://{member.address}",
+                "listen-peer-urls": f"https://{member.peer_address}",
+            }
+
+    def client(self, addresses: Sequence[str], user: str = "root") -> Client:
+        """kvorum's client for a user."""
+        return Client(addresses, tls=self.tls, user=user, password=PASSWORD, timeout=30)
+
+    def etcdctl(self, addresses: Sequence[str], *arguments: str) -> list[str]:
+        """The command line of etcdctl as root."""
+        endpoints = ",".join(f"https://{address}" for address in addresses)
+        flags = self._client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
+        return [str(reference_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]
+
+    def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
+        """A proxy for all members, with mTLS on both sides."""
+        return running_proxy(Kind.KVORUM, self.addresses, {**self._client_flags, **self._server_flags, **(flags or {})})
+
+
+@contextlib.contextmanager
+def running_secure_cluster(flags: Mapping[str, str], users: Sequence[str] = ()) -> Iterator[SecureCluster]:
+    """A cluster that serves. Besides root it has `users`, each with access to the prefix `USER/`."""
+    with (
+        tempfile.TemporaryDirectory(prefix="kvorum-secure-") as directory,
+        contextlib.closing(SecureCluster(Path(directory), flags)) as cluster,
+    ):
+        cluster.start()
+        with Client(cluster.addresses, tls=cluster.tls, timeout=30) as client:
+            for user in ("root", *users):
+                client.add_role(user)
+                client.add_user(user, PASSWORD)
+                client.grant_role(user, user)
+            for user in users:
+                client.allow(user, "readwrite", prefix=f"{user}/")
+            client.enable_auth()
+        yield cluster
