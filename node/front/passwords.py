@@ -1,8 +1,7 @@
 """Passwords: hashed and compared in a process of their own, so that logins delay nobody else.
 
-One bcrypt takes 50 ms of CPU, by design. The process has a thread of low priority for each core: when many log in at
-once, others get first what they need of the machine. It is started by the first password there is, and ends with its
-front.
+One bcrypt takes 50 ms of CPU, by design. The process has one thread per core, at normal priority: at a lower one a
+login on a busy machine outlasts the 2 s that etcd's clients wait. It starts on demand and exits with its front.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ import os
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -37,14 +35,6 @@ TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes
 
 MAX_WAITING: Final = 2000
 """Callers that wait for their answer; a further one is refused at once."""
-
-NICENESS: Final = 10
-
-PROMPT_RESTS: Final = 4
-"""So a fifth of one core is what many logins take from others."""
-
-MOST_OWED_S: Final = 1.0
-"""Five logins at once, at the usual cost: clients of etcd give up after 2 s."""
 
 GONE: Final = Status(Code.UNAVAILABLE, "the process that compares passwords has ended")
 
@@ -212,12 +202,17 @@ class PasswordProcess:
         self._socket: socket.socket | None = None
         self._child: ChildProcess | None = None
 
+    def start(self) -> socket.socket:
+        """Starts the process unless it runs; returns the socket to it."""
+        if self._socket is None:
+            self._socket = self._spawn()
+        return self._socket
+
     def send(self, packet: bytes) -> None:
         """See Worker."""
-        if self._socket is None:
-            self._socket = self._start()
+        sock = self.start()
         with suppress(ConnectionError):  # if it has just ended, the loop is about to see it
-            self._socket.send(packet)
+            sock.send(packet)
 
     def close(self) -> None:
         """Ends the process; nothing more is answered."""
@@ -231,7 +226,7 @@ class PasswordProcess:
             self._child.close()
             self._child = None
 
-    def _start(self) -> socket.socket:
+    def _spawn(self) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             arguments = (os.getpid(), HeldFile(theirs.fileno()), self._threads)
@@ -257,53 +252,18 @@ class PasswordProcess:
             self.passwords.on_worker_gone()
 
 
-class Prompt:
-    """The thread that makes a few logins quick, also where the machine is busy: it has the front's own priority. After
-    each it owes `PROMPT_RESTS` times as long a rest as it has worked, and may be `MOST_OWED_S` behind with that."""
-
-    def __init__(self, sock: socket.socket) -> None:
-        self._sock = sock
-        self._jobs: SimpleQueue[bytes] = SimpleQueue()
-        self._rested_at = 0.0
-        self._job_s = MOST_OWED_S  # what the last one took; not known yet
-
-    def take(self, packet: bytes) -> bool:
-        """Whether it does the job."""
-        now = time.monotonic()
-        if self._rested_at > now + MOST_OWED_S:
-            return False
-        self._rested_at = max(self._rested_at, now) + (1 + PROMPT_RESTS) * self._job_s
-        self._jobs.put(packet)
-        return True
-
-    def run(self) -> None:
-        """Does its jobs, one after the other."""
-        while True:
-            self.do(self._jobs.get())
-
-    def do(self, packet: bytes) -> None:
-        """One job."""
-        began_s = time.thread_time()
-        _do_job(self._sock, packet)
-        self._job_s = time.thread_time() - began_s
-
-
 def _serve(parent_pid: int, link: HeldFile, threads: int) -> None:
     """The process's work. bcrypt runs without Python's lock, so its threads run side by side."""
     tie_to_parent(parent_pid, "kvorum-passwords")
     jobs: SimpleQueue[bytes] = SimpleQueue()
     with socket.socket(fileno=link.fd) as sock:
-        prompt = Prompt(sock)
-        threading.Thread(target=prompt.run, daemon=True).start()
         for _ in range(threads):
             threading.Thread(target=_do_jobs, args=(sock, jobs), daemon=True).start()
         while packet := sock.recv(_PACKET_BYTES):
-            if not prompt.take(packet):
-                jobs.put(packet)
+            jobs.put(packet)
 
 
 def _do_jobs(sock: socket.socket, jobs: SimpleQueue[bytes]) -> None:
-    os.nice(NICENESS)  # of this thread alone, on Linux
     while True:
         _do_job(sock, jobs.get())
 

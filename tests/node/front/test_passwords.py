@@ -6,14 +6,14 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvorum import errors
 from kvorum.node.front import passwords
-from kvorum.node.front.passwords import GONE, HEAD, TOO_LONG, PasswordProcess, Passwords, Prompt
+from kvorum.node.front.passwords import GONE, HEAD, TOO_LONG, PasswordProcess, Passwords
 
 COST = 4
 
@@ -117,28 +117,6 @@ def test_a52_a_hash_that_would_take_too_long_is_that_of_nobody(
     assert job == (hashed if taken else b"$2a$%d$" % own_cost + b"." * 53)
 
 
-def test_a_few_logins_are_quick_and_of_many_one_in_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_s = worked_s = 100.0
-    clock = SimpleNamespace(monotonic=lambda: now_s, thread_time=lambda: worked_s)
-    monkeypatch.setattr(passwords, "time", clock)
-
-    def work(_sock: object, _packet: bytes) -> None:
-        nonlocal worked_s
-        worked_s += 0.05
-
-    monkeypatch.setattr(passwords, "_do_job", work)
-    prompt = Prompt(None)  # type: ignore[arg-type]  # nothing is sent
-    assert prompt.take(b"") and not prompt.take(b""), "nobody knows yet how long one takes"
-    prompt.do(b"")
-    now_s += 10
-    assert [prompt.take(b"") for _ in range(7)] == [True] * 5 + [False] * 2
-    taken = 0
-    for _ in range(100):
-        now_s += 0.1
-        taken += prompt.take(b"")
-    assert taken == pytest.approx(10 / (5 * 0.05), abs=1), "a fifth of the time"
-
-
 class Running:
     """The process, and a loop that waits for its answers."""
 
@@ -185,6 +163,15 @@ def test_what_is_stored_and_is_no_hash_fits_no_password_and_harms_no_login(runni
         assert right is False, f"A52: {stored!r}"
     for _ in range(running.process.slots + 1):  # all threads are there
         assert running.ask(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
+
+
+def test_passwords_are_checked_at_the_priority_of_the_front(running: Running) -> None:
+    for _ in range(running.process.slots):
+        running.ask(lambda done: running.passwords.hash("a", done))
+    child = running.process._child
+    assert child is not None
+    threads = [int(task.name) for task in Path(f"/proc/{child.pid}/task").iterdir()]
+    assert {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads} == {os.getpriority(os.PRIO_PROCESS, 0)}
 
 
 def test_only_72_bytes_count(running: Running) -> None:
