@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from google.protobuf.message import DecodeError
 
+from kvorum import errors
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from kvorum.proxy.watch.batch import ReplyKind, header_field, kind_of
@@ -30,6 +31,9 @@ MOST_OPEN_REQUESTS: Final = 4
 """Progress requests before the last one that may still be answered; a member that drops them would otherwise make every
 later answer look too old."""
 PROGRESS_ASK: Final = grpc.frame(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
+
+LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)
+"""Errors that a client overcomes by logging in again."""
 
 
 class UpstreamWatch:
@@ -82,6 +86,9 @@ class LineOwner(Protocol):
 
     def on_line_lost(self, line: Line, code: int, text: str) -> None:
         """The stream has ended."""
+
+    def on_login_needed(self) -> None:
+        """The member no longer accepts the credentials with which the clients created their watches."""
 
 
 class Line:
@@ -281,6 +288,10 @@ class Line:
     def _on_ended(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         """A member has ended a watch, or refused to create it."""
         if watch.closed:
+            return
+        if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
+            self.close()
+            self._owner.on_login_needed()
             return
         self._forget(watch)
         if watch.cohort is None:

@@ -58,7 +58,7 @@ PROGRESS_FIRST_S: Final = 0.02
 PROGRESS_MOST_S: Final = 1.0
 """Between two progress requests while somebody waits for one: doubled each time."""
 PROGRESS_PATIENCE_S: Final = 1.0
-"""A client's progress request that cannot be answered for so long is dropped, as a member drops it at once (WP6)."""
+"""A client's progress request that cannot be answered for so long is dropped (WP6), unless the client is slow."""
 REFRESH_S: Final = 10.0
 """Between two progress requests for nobody: where groups stand must not fall behind the next compaction."""
 
@@ -74,6 +74,9 @@ REFUSALS: Final = frozenset(
     }
 )
 """A call that fails with these would fail again at any member; with any other it is repeated."""
+
+LOGIN_NEEDED: Final = Status(Code.UNAVAILABLE, "the credentials of this watch stream have expired; open a new stream")
+"""Clients resume a watch after UNAVAILABLE, with a new token. They give up one that is cancelled (G19)."""
 
 Range = tuple[bytes, bytes]
 
@@ -343,6 +346,7 @@ class WatchSession:
             now = self._shared.now()
             for stream in [one for one, (until, _) in self._waiting.items() if until < now]:
                 del self._waiting[stream]
+                stream.on_progress_timeout()
         behind = any(watch.created_after >= 0 for watch in self._behind.watches)
         if not self._waiting and not self._behind.watches:
             return
@@ -412,6 +416,9 @@ class WatchSession:
             self._waiting = {stream: (until, 0) for stream, (until, _) in self._waiting.items()}
         self._later(f"line {id(line)}", self._pauses[line], lambda: self._reopen(line))
         self._pauses[line] = min(self._pauses[line] * 2, RETRY_MOST_S)
+
+    def on_login_needed(self) -> None:
+        self._end_streams(*LOGIN_NEEDED)
 
     def _reopen(self, line: Line) -> None:
         if line.watches and not line.is_open:

@@ -49,6 +49,7 @@ class WatchStream:
         "_parked",
         "_pending",
         "_pending_bytes",
+        "_progress_owed",
         "_reading",
         "_service",
         "_session",
@@ -86,6 +87,7 @@ class WatchStream:
         self._pending = 0
         self._pending_bytes = 0
         self._reading = True
+        self._progress_owed = False
 
     # what the wire tells
 
@@ -128,6 +130,9 @@ class WatchStream:
             group.release()
             if self.ended:
                 return
+        if self._progress_owed:
+            self._progress_owed = False
+            self._ask(QueuedAsk(AskKind.PROGRESS, self, None, 0))
         self._read_on()
 
     # requests
@@ -269,8 +274,12 @@ class WatchStream:
 
     def answer_progress(self, header: bytes) -> None:
         """All watches have been given everything up to the header's revision (WP6)."""
-        if self.wire.writable:  # else it is dropped: the next one says more (WP9)
-            self.wire.send(header + watch_id_field(NO_WATCH))
+        # Also to a full stream: its requests are not read meanwhile, which bounds these replies (WP9).
+        self.wire.send(header + watch_id_field(NO_WATCH))
+
+    def on_progress_timeout(self) -> None:
+        """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
+        self._progress_owed = bool(self._parked)
 
     def is_complete(self, revision: int) -> bool:
         """Whether all watches are live and have been given everything up to a revision and nothing beyond it, which

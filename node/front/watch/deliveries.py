@@ -261,6 +261,7 @@ class Deliveries:
             group.merge(first, registration)
             stream.absorbed(registration)
             self.unregister(registration)
+        stream.check_caught_up()
 
     def _on_behind(self) -> None:
         """No registration is live any more; each goes on from where it stands, under its handle."""

@@ -86,6 +86,10 @@ class WatchStream:
         self._next_id = 0
         self._progress_from = 0
         """No progress at a revision before this: a watch begins there (WP4)."""
+        self._progress_owed = 0
+        """Progress requests that are answered once the watches have caught up after a pause (WP9)."""
+        self._was_paused = False
+        """Whether flow control is why watches are behind."""
         self._notified: dict[ClientWatch, None] = {}
         self._ticking = False
         self._notifying = False
@@ -300,15 +304,32 @@ class WatchStream:
     def _on_canceled(self, subject: tuple[bytes, int], revision: int) -> None:
         if not self.ended:
             self._wire.send(self._deliveries.header(revision) + subject[0] + CANCELED)
+            self.check_caught_up()
             self._settle(subject[1])
 
     def _on_progress(self, subject: tuple[None, int], revision: int) -> None:
         """All watches have been given everything up to `revision`, or nothing is said (WP6)."""
         if self.ended:
             return
-        if self.watches and self._is_synced(revision) and self._wire.writable:
-            self._wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH))
+        if self._was_paused:
+            self._progress_owed = min(self._progress_owed + 1, MAX_PENDING)
+            self.check_caught_up()
+        else:
+            self._send_progress(revision, 1)
         self._settle(subject[1])
+
+    def check_caught_up(self) -> None:
+        """Sends the progress replies that a pause has delayed, if all watches are live again."""
+        if self._was_paused and not self.parked and self.live == len(self.registrations):
+            self._was_paused = False
+            owed, self._progress_owed = self._progress_owed, 0
+            self._send_progress(self._deliveries.complete, owed)
+
+    def _send_progress(self, revision: int, replies: int) -> None:
+        """Also to a full stream: its requests are not read meanwhile, which bounds these replies."""
+        if self.watches and self._is_synced(revision):
+            for _ in range(replies):
+                self._wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH))
 
     def _is_synced(self, revision: int) -> bool:
         return (
@@ -412,6 +433,7 @@ class WatchStream:
             registration.next = max(registration.next, self._deliveries.complete + 1)
         self._unregister(registration)
         registration.state = WatchState.PARKED
+        self._was_paused = True
         self.parked[registration] = None
         self._keep(registration)
 

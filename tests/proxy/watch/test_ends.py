@@ -18,6 +18,7 @@ from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.line import Line
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
+from kvorum.proxy.watch.spec import refusal_text
 from kvorum.proxy.watch.stream import WatchStream
 from tests.fakes import Head
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
@@ -314,3 +315,18 @@ def test_PX9_an_upstream_that_gives_watches_other_ids_is_told_from_a_member(worl
     end.handler.on_message(WatchResponse(watch_id=0, created=True).SerializeToString())
     assert client.status is not None and client.status[0] == Code.UNIMPLEMENTED
     assert "is this a member?" in client.status[1]
+
+
+@pytest.mark.parametrize("error", [errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY])
+def test_a_watch_that_outlives_its_token_closes_the_stream(world: ProxyWorld, error: errors.Status) -> None:
+    clients = [opened(world), opened(world, key=b"other")]
+    world.upstream.switch()
+    handler = world.upstream.ends[-1].handler
+    assert handler is not None
+    refusal = WatchResponse(watch_id=-1, created=True, canceled=True, cancel_reason=refusal_text(*error))
+    handler.on_message(refusal.SerializeToString())
+    world.run()
+    for client in clients:
+        assert client.take() == []
+        assert client.status is not None and client.status[0] == Code.UNAVAILABLE
+    assert (world.upstream_watches, world.service.shared.watches) == (0, 0)

@@ -161,23 +161,38 @@ def test_WP7_no_watch_no_answer(world: World, client: Client) -> None:
     assert [reply.canceled for reply in client.take()] == [True]
 
 
-@pytest.mark.parametrize("notify", [True, False])
-def test_WP9_a_stream_that_takes_nothing_gets_no_progress(world: World, notify: bool) -> None:
+def test_WP9_a_full_stream_gets_no_periodic_progress(world: World) -> None:
     client = world.fronts[0].open(mark_bytes=150)
     watch(world, client, progress_notify=True)
     watch(world, client, b"l")
-    if not notify:
-        client.progress()
-        world.step_front()
     at = world.put(b"l", b"v" * 200)
-    if notify:
-        world.run()
-        world.pass_time(INTERVAL_S)
+    world.run()
+    world.pass_time(INTERVAL_S)
     world.run()
     (reply,) = client.take()
     assert [event.kv.mod_revision for event in reply.events] == [at]
     world.run()
     assert client.take() == []
+
+
+@pytest.mark.parametrize("puts", [1, 3])
+def test_WP9_a_progress_request_on_a_full_stream_is_answered_after_the_events(world: World, puts: int) -> None:
+    client = world.fronts[0].open(mark_bytes=150)
+    watch(world, client)
+    written = []
+    for _ in range(puts):
+        written.append(world.put(value=b"v" * 200))
+        world.run()
+    client.progress()
+    world.run()
+    world.pass_time(5)
+    replies = []
+    for _ in range(puts + 3):
+        replies += client.take()
+        world.run()
+    assert [event.kv.mod_revision for reply in replies for event in reply.events] == written
+    assert [reply for reply in replies if is_progress(reply)] == replies[-1:]
+    assert replies[-1].header.revision == written[-1]
 
 
 def test_a_paused_stream_gets_no_progress_before_it_has_gone_on(world: World) -> None:
