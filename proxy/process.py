@@ -108,7 +108,7 @@ class Proxy:
         self.services.reload()
 
     async def stop(self) -> None:
-        """No new connections; streams end at once, other calls are awaited for a while."""
+        """Stop accepting calls, then close the long-lived streams, then wait for the other calls for a while."""
         for listener in self._listeners:
             listener.close()
         self._worker.clients.close()
@@ -118,6 +118,7 @@ class Proxy:
         if self._sync is not None:
             self._sync.close()
         self._siblings.close()
+        await self.server.stop_accepting()
         left = asyncio.Event()
         self.services.stop(left.set)
         await asyncio.gather(self.server.shutdown(DRAIN_S), self._metrics_server.shutdown(DRAIN_S), left.wait())

@@ -75,7 +75,7 @@ class KeptConnection(Connection):
         if self._drain_began_at is not None and self.goaway_sent is None:
             timeout_s = _DRAIN_PING_TIMEOUT_S if self.streams else _DRAIN_IDLE_TIMEOUT_S
             if now - self._drain_began_at > timeout_s:
-                self._finish_drain()
+                self.finish_drain()
         elif self.streams:
             self._idle_since = None
         elif self._idle_since is None:
@@ -99,6 +99,12 @@ class KeptConnection(Connection):
         self.out.append(frames.ping(_DRAIN_PING, ack=False))
         self._drain_began_at = self.now
         self._touch()
+
+    def finish_drain(self) -> None:
+        """The second step of `drain`: later streams are ignored, and the client retries them elsewhere."""
+        if self.goaway_sent is None and not self.closed:
+            self._send_goaway(ErrorCode.NO_ERROR, b"")
+            self._touch()
 
     @property
     def drained(self) -> bool:
@@ -131,10 +137,5 @@ class KeptConnection(Connection):
                 raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_pong(self, payload: bytes) -> None:
-        if payload == _DRAIN_PING and self.draining and self.goaway_sent is None:
-            self._finish_drain()
-
-    def _finish_drain(self) -> None:
-        """The second step of `drain`."""
-        self._send_goaway(ErrorCode.NO_ERROR, b"")
-        self._touch()
+        if payload == _DRAIN_PING and self.draining:
+            self.finish_drain()

@@ -58,8 +58,9 @@ class ConnectionLimits(Limits):
     """One received message, also after decompression. At it: RESOURCE_EXHAUSTED with grpc-go's text."""
 
     queued_bytes: int = 64 * MIB
-    """Outbound bytes that wait for a connection's windows or its socket. At it: new streams are refused
-    (REFUSED_STREAM, which clients repeat), and while the socket is the obstacle nothing more is read."""
+    """Outbound bytes that wait for a connection's windows or its socket, not counting a server's largest reply.
+    At it: new streams are refused (REFUSED_STREAM, which clients retry), and while the socket is full nothing is read.
+    """
 
     stream_queue_bytes: int = 32 * MIB
     """Outbound bytes of one stream whose sender does not heed `writable`; a single message may be larger.

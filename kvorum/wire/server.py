@@ -12,8 +12,9 @@ import os
 import ssl
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
+from kvorum.listening import address_text
 from kvorum.wire import frames
 from kvorum.wire.direct import hand_over, plain_descriptor
 from kvorum.wire.http1 import Http1Connection, Http1Handler
@@ -26,6 +27,8 @@ from kvorum.wire.tls import guard
 
 _TICK_S = 1.0
 _LINGER_S = 2.0  # for the peer to read our last words before the socket is closed under it
+_GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read take all of it
+_GOAWAY_POLL_S = 0.005
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
 
@@ -101,11 +104,29 @@ class Server:
             for protocol in dirty:
                 protocol.write()
 
+    async def stop_accepting(self) -> None:
+        """Send GOAWAY, and return when no connection accepts new calls. Close the listeners first.
+
+        Close long-lived streams only afterwards: otherwise their clients reopen them on the same connection.
+        """
+        self._drain()
+        give_up_at = self._loop.time() + _GOAWAY_ACK_S
+        accepting = [protocol.connection for protocol in self._grpc_protocols()]
+        while accepting and self._loop.time() < give_up_at:
+            await asyncio.sleep(_GOAWAY_POLL_S)
+            accepting = [one for one in accepting if one.goaway_sent is None and not one.closed]
+        for connection in accepting:
+            connection.finish_drain()
+
+    def _drain(self) -> None:
+        if not self._stopping:
+            self._stopping = True
+            for protocol in list(self._protocols):
+                protocol.drain()
+
     async def shutdown(self, grace_s: float) -> None:
         """Tell clients to go, wait for their calls for up to `grace_s`, then close all. Close the listeners first."""
-        self._stopping = True
-        for protocol in list(self._protocols):
-            protocol.drain()
+        self._drain()
         if self._protocols:
             self._all_closed = self._loop.create_future()
             await asyncio.wait([self._all_closed], timeout=grace_s)
@@ -358,7 +379,7 @@ class GrpcProtocol(asyncio.Protocol):
         limits = self._server.limits
         if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + limits.control_backlog_bytes:
             self._transport.abort()
-        elif not self._paused_reading and self.connection.queued_bytes > limits.queued_bytes // 2:
+        elif not self._paused_reading and self.connection.backlog_bytes > limits.queued_bytes // 2:
             self._paused_reading = True
             self._transport.pause_reading()
 
@@ -379,11 +400,7 @@ ServedProtocol = AcceptedProtocol | GrpcProtocol | Http1Connection
 
 def peer_name(transport: asyncio.BaseTransport) -> str:
     """Address of the other end: `host:port`, or the path of a unix socket (often empty)."""
-    name: Any = transport.get_extra_info("peername")
-    if isinstance(name, tuple):
-        host, port = name[0], name[1]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-    return name if isinstance(name, str) else ""
+    return address_text(transport.get_extra_info("peername"))
 
 
 def common_name(transport: asyncio.BaseTransport) -> str | None:

@@ -146,7 +146,7 @@ class ServerStream(Stream):
         """False above the high-water mark, or while the socket takes nothing: `on_writable` will be called then."""
         if self.throttled:
             return False
-        if self.connection.congested and not self.local_closed:
+        if self.connection.congested and not self.local_closed and not self.connection.streams_may_queue:
             self.connection.throttle(self)
             return False
         return True

@@ -50,7 +50,9 @@ class ServerConnection(KeptConnection):
     """One client's connection."""
 
     __slots__ = (
+        "_congested_bytes",
         "_first_block",
+        "_largest_reply",
         "_largest_whole",
         "_quick_limit",
         "_trailers",
@@ -94,6 +96,10 @@ class ServerConnection(KeptConnection):
         )
         """Largest message that may come in one frame."""
         self._trailers: dict[tuple[int, str, bool], bytes] = {}
+        self._largest_reply: Stream | None = None
+        """The unary call that had the most bytes queued when one was last written to."""
+        self._congested_bytes = 0
+        """Written by streams since the socket became full."""
         super().__init__(shared.limits, wake, now)
 
     # For handlers.
@@ -134,6 +140,7 @@ class ServerConnection(KeptConnection):
         call.route.ok += 1
         self.send_reply_headers(call)
         self._send(call, grpc.frame_gzip(message) if call.head.gzip else grpc.frame(message))
+        self._note_reply(call)
         self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
         return True
 
@@ -157,6 +164,7 @@ class ServerConnection(KeptConnection):
         call = self.streams.get(stream_id)
         if call is not None:
             self._send(call, piece)
+            self._note_reply(call)
             if is_last:
                 self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
 
@@ -172,13 +180,34 @@ class ServerConnection(KeptConnection):
         """Calls `gone()` if a unary call that has just come ends without an answer: canceled, too late, or lost."""
         self.streams[stream_id].gone = gone
 
+    @property
+    def backlog_bytes(self) -> int:
+        """Queued bytes without the largest reply: one reply of any size does not show that a client has stopped
+        reading, and must not hold up its other calls."""
+        return self.queued_bytes - (self._largest_reply.queued_bytes if self._largest_reply is not None else 0)
+
+    def _note_reply(self, call: Stream) -> None:
+        if call.queued_bytes > self.queued_bytes - self.backlog_bytes:
+            self._largest_reply = call
+
     # For streams, calls and exchanges.
+
+    @property
+    def streams_may_queue(self) -> bool:
+        """Whether streams may write although the socket is full. Large replies keep it full for as long as they last,
+        so watches get a share of each write."""
+        return self._largest_reply is not None and self._congested_bytes < self.limits.high_water_bytes
+
+    def set_congested(self, congested: bool) -> None:
+        self._congested_bytes = 0
+        super().set_congested(congested)
 
     def send_reply_headers(self, stream: Any) -> None:
         block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else _REPLY_BLOCK)
         self.out.append(frames.frame(frames.HEADERS, frames.END_HEADERS, stream.id, block))
 
     def send_data(self, stream: Stream, data: bytes) -> None:
+        self._congested_bytes += len(data)
         self._send(stream, data)
 
     def send_http_headers(self, exchange: Http2Exchange, block: bytes) -> None:
@@ -282,7 +311,7 @@ class ServerConnection(KeptConnection):
         if route is None or len(self.streams) >= self.max_streams or self.goaway_sent is not None:
             self._on_refused(stream_id, head, end_stream)
             return end
-        if self.queued_bytes > self.limits.queued_bytes:
+        if self.queued_bytes and self.backlog_bytes > self.limits.queued_bytes:
             self._refuse(stream_id)
             return end
         if isinstance(route, UnaryRoute):
@@ -341,7 +370,7 @@ class ServerConnection(KeptConnection):
             self._refuse(stream_id)
             return
         if head.http is not None and self.shared.http is not None:
-            if self.queued_bytes > self.limits.queued_bytes:
+            if self.backlog_bytes > self.limits.queued_bytes:
                 self._refuse(stream_id)
                 return
             exchange = Http2Exchange(self, stream_id, head.http)

@@ -59,6 +59,8 @@ BACKLOG: Final = 4096
 DRAIN_S: Final = 5.0
 """How long running calls are awaited at a stop."""
 
+CLOSE_STREAMS_S: Final = 0.1
+
 
 class FrontProcess:
     """The shell around the services: sockets, links and time."""
@@ -255,6 +257,8 @@ class FrontProcess:
             else:
                 assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
                 self.calls.on_serving(SERVING.unpack_from(frame.data, HEADER_BYTES)[1])
+                if self.calls.with_users:  # clients log in again after a restart
+                    self._password_process.start()
                 self._announcement.on_caught_up()
         self._flush()
         return False
@@ -363,26 +367,33 @@ class FrontProcess:
             self._child.lifeline.ready()
 
     async def stop(self) -> None:
-        """No new connections; streams, which have no end of their own, end at once; other calls are awaited, then cut.
+        """Stop accepting calls, then close the long-lived streams, then wait for the other calls for a while.
 
         A client whose watch ends with Unavailable opens it again at another member, or here after the restart, and
         resumes; waiting for it to leave by itself would only make every stop slow.
         """
         for listener in self._listeners:
             listener.close()
-        self.watches.end_all()
-        for stream in list(self.member.streams):
-            stream.stop(errors.STOPPED)
-        self._flush()
+        await asyncio.gather(*(server.stop_accepting() for server in self._servers.values()))
+        closing = self._loop.create_task(self._close_streams())
         self._loop.call_later(DRAIN_S * 0.9, self._give_up)
         await asyncio.gather(*(server.shutdown(DRAIN_S) for server in self._servers.values()))
+        closing.cancel()
         self._side_thread.close()
         self._password_process.close()
         if self._traces is not None:
             await self._traces.close()
 
+    async def _close_streams(self) -> None:
+        """Repeats until it is cancelled: a Lock call in flight may open its watch later."""
+        while True:
+            self.watches.end_all()
+            for stream in list(self.member.streams):
+                stream.stop(errors.STOPPED)
+            self._flush()
+            await asyncio.sleep(CLOSE_STREAMS_S)
+
     def _give_up(self) -> None:
-        self.watches.end_all()  # of locks that were asked for before the stop, and began to wait after it
         self.calls.fail_all()
         self._flush()
 
