@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Final, cast
 
-from kvorum.listening import listen_failed
+from kvorum.listening import listen_failed, unmapped
 from kvorum.log import Level, Logger
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import Figures
@@ -377,7 +377,7 @@ class PeerAccepted(AcceptedProtocol):
         if certificate and isinstance(peer, tuple):
             # DNS may be asked, in a thread; nothing is read meanwhile, and the server's preface timeout counts.
             cast(asyncio.Transport, transport).pause_reading()
-            self._peers.aside(self._check_address(certificate, peer[0]))
+            self._peers.aside(self._check_address(certificate, unmapped(peer[0])))
 
     async def _check_address(self, certificate: Certificate, address: str) -> None:
         refusal = await address_refusal(certificate, address, addresses_of, names_of)
