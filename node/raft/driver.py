@@ -171,6 +171,7 @@ class Driver:
         self._installing = 0  # the index of the snapshot that the core wants in place of everything
         self._advances = config.initial_election_tick_advance
         self._late_heartbeats = 0
+        self._hands_over = False
 
     @property
     def membership(self) -> Membership:
@@ -497,6 +498,7 @@ class Driver:
             self._logger.info(f"skipped leadership transfer {alone}")
             return
         self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{to:x}")
+        self._hands_over = True
         node.transfer_leader(to)
         self._work()
 
@@ -507,9 +509,11 @@ class Driver:
 
     @property
     def handing_over(self) -> bool:
-        """Whether this member still leads, and another one is about to."""
+        """Whether the transfer that `hand_over` began is in progress, or proposals still wait for the new leader."""
         node = self._node
-        return node is not None and node.leads and node.lead_transferee != NOBODY
+        if node is None or not self._hands_over:
+            return False
+        return node.lead_transferee != NOBODY if node.leads else node.lead == NOBODY or self._proposer.holds_any
 
     def _snapshot_recorded(self, snapshot: Snapshot) -> None:
         """The log begins behind the snapshot from now on, and so must everything else."""

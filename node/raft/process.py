@@ -216,9 +216,12 @@ class RaftProcess:
     async def stop(self) -> None:
         """Hands leadership on, then lets go of everything; what was appended and promised is on disk already."""
         self.driver.hand_over()
+        transfers = self.driver.handing_over
         give_up_at = self._loop.time() + self._child.config.election_timeout_s
         while self.driver.handing_over and self._loop.time() < give_up_at:
             await asyncio.sleep(HAND_OVER_LOOK_S)
+        if transfers:  # followers may still have proposals in flight to this member, which forwards them
+            await asyncio.sleep(self._interval_s)
         self._timer.cancel()
         self._sending.close()
         await self._transport.close()

@@ -477,3 +477,19 @@ def test_where_nobody_has_room_for_the_log_the_leader_stays(group: Group) -> Non
     leader.propose(proposal(5 * KIB, first=taken + 2))
     group.settle()
     assert len(data(leader.entries())) == taken + 1, "what waited for room is in the log, too"
+
+
+def test_a_stopping_leader_forwards_the_proposals_that_arrive_during_the_transfer(group: Group) -> None:
+    leader = group.elect(A)
+    leader.driver.hand_over()
+    group[C].propose(proposal())
+    for _ in range(100):
+        group.network.deliver()
+        for member in MEMBERS:
+            group[member].disk_thread.finish()
+        if not leader.driver.handing_over:
+            break
+    assert not leader.driver.handing_over
+    del group.network.drivers[A]
+    group.settle()
+    assert len(data(group[C].entries())) == 1
