@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvorum.node.raft.wal.disk import DiskDirectory
+from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseTimeToLiveRequest,
@@ -94,10 +96,15 @@ def test_a_write_torn_by_power_loss_is_cut(tmp_path: Path) -> None:
         (segment,) = wal(server)
         data = segment.read_bytes()
         end = len(data.rstrip(b"\0"))
-        segment.write_bytes(data[: end - 3])
+        last_sector = (end - 1) // 512 * 512
+        with WriteAheadLog.open(DiskDirectory(segment.parent)) as log:
+            log.append([(log.last_term, log.last_index + 1, 0, b"x" * 2000)])
+        with segment.open("r+b") as file:  # one sector of that entry never reached the disk
+            file.seek(last_sector + 1024)
+            file.write(bytes(512))
         server.start()
         assert '"cut a torn write from the log\'s end"' in server.log_path.read_text()
-        assert count(server) in (19, 20)
+        assert count(server) == 20
 
 
 def test_damage_in_the_middle_of_the_log_is_refused_with_its_place(tmp_path: Path) -> None:

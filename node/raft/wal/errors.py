@@ -1,5 +1,10 @@
 """What can go wrong with the log."""
 
+import errno
+from typing import Final
+
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+
 
 class LogError(Exception):
     """The log cannot be used."""

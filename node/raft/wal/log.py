@@ -5,16 +5,16 @@ of these may run in a helper thread, one call of each at a time, while the loop'
 `close`. A `sync` covers all that was appended before it began; an `append` that runs meanwhile needs a later one.
 """
 
-import errno
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Final, NamedTuple, NoReturn, Self
 
 from kvorum.node.raft.core.messages import Entry, HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
-from kvorum.node.raft.wal.errors import Compacted, LogDamaged, LogError, LogFailed, LogFull
+from kvorum.node.raft.wal.errors import NO_SPACE, Compacted, LogDamaged, LogError, LogFailed, LogFull
 from kvorum.node.raft.wal.files import Directory, File
+from kvorum.node.raft.wal.newest import Newest, check_newest, find_newest, record_newest
 from kvorum.node.raft.wal.record import (
     ENTRY_FIXED_BYTES,
     HEADER_BYTES,
@@ -29,12 +29,11 @@ from kvorum.node.raft.wal.record import (
     record_size,
 )
 from kvorum.node.raft.wal.replay import NO_SNAPSHOT, Replay, place_snapshot
-from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encode_head, parse_segment_name, segment_name
+from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encode_head, segment_name, segments_among
 
 CACHE_BYTES: Final = 64 << 20
 BLOCK_BYTES: Final = 4096
 """What a file system writes at once; a cut within a block leaves zeros there that it may fail to write, too."""
-_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class TornTail(NamedTuple):
@@ -56,13 +55,10 @@ class _Segment:
         self.file = file
 
 
-def _segments_of(directory: Directory) -> list[tuple[int, int, str]]:
-    return sorted((*parsed, name) for name in directory.names() if (parsed := parse_segment_name(name)))
-
-
 def holds_log(directory: Directory) -> bool:
     """Whether there is a log to open; else one must be created."""
-    return bool(_segments_of(directory))
+    names = directory.names()
+    return bool(segments_among(names) or find_newest(names))
 
 
 class WriteAheadLog:
@@ -135,14 +131,20 @@ class WriteAheadLog:
         segment_bytes: int = SEGMENT_BYTES,
         cache_bytes: int = CACHE_BYTES,
         fsync: bool = True,
+        before_write: Callable[[Replay], None] = lambda _replay: None,
     ) -> Self:
         """The log as it was left, its torn tail cut; on disk on return. Raises LogDamaged, and OSError when a file
         cannot be read or written. Only a file system that copies on write may have no room: that is LogFull.
+
+        `before_write` runs after the replay; if it raises, nothing has changed on disk.
         """
-        found = _segments_of(directory)
+        names = directory.names()
+        check_newest(names)
+        found = segments_among(names)
+        newest = find_newest(names)
         if not found:
             raise LogError("the directory holds no log")
-        replay = Replay(cache_bytes)
+        replay = Replay(cache_bytes, newest)
         segments: list[_Segment] = []
         end = 0
         try:
@@ -150,35 +152,40 @@ class WriteAheadLog:
                 file = directory.open(name)
                 segment = _Segment(name, sequence, first_index, 0, file.size(), file)
                 segments.append(segment)
-                data = file.read(0, segment.capacity)
+                try:
+                    data = file.read(0, segment.capacity)
+                except OSError as error:
+                    raise OSError(error.errno, error.strerror, name) from None
                 is_last = sequence == found[-1][0]
                 segment.head_end, end = replay.segment(name, sequence, first_index, data, last=is_last)
             replay.finish()
+            before_write(replay)
             last = segments[-1]
             if replay.torn:
-                last.file.truncate(end)
+                _truncate(directory, last, end, fsync)
             if replay.torn or last.capacity < segment_bytes:
                 try:
                     last.file.allocate(segment_bytes)
                     last.capacity = max(last.file.size(), segment_bytes)
                 except OSError as error:
-                    if error.errno not in _NO_SPACE:
+                    if error.errno not in NO_SPACE:
                         raise
                     last.capacity = end  # the next append needs a new segment, and says so if there is no room
             if fsync:
                 _keep(last.file, data, replay.synced_offset, end, last.capacity)
                 directory.sync()
+            record_newest(directory, Newest(last.name, last.capacity), fsync)
         except BaseException as error:
             for segment in segments:
                 segment.file.close()
-            if isinstance(error, OSError) and error.errno in _NO_SPACE:
+            if isinstance(error, OSError) and error.errno in NO_SPACE:
                 raise LogFull(f"{segments[-1].name}: {error}") from error
             raise
         log = cls(directory, replay, segments, end, segment_bytes, fsync)
         if replay.torn:
             log.torn = TornTail(last.name, end)
-        names = {segment.name for segment in segments} | {NEXT_SEGMENT_NAME}
-        log.ignored = tuple(sorted(set(directory.names()) - names))
+        known = {segment.name for segment in segments} | {NEXT_SEGMENT_NAME, newest.name if newest else ""}
+        log.ignored = tuple(sorted(set(names) - known))
         return log
 
     @property
@@ -441,11 +448,11 @@ class WriteAheadLog:
             # Half a record may stand there, which would look like damage at the next start: take it away. No room in
             # spite of fallocate is what a file system may say that copies on write.
             try:
-                segment.file.truncate(offset)
+                _truncate(self._directory, segment, offset, self._fsync)
                 segment.file.truncate(segment.capacity)
             except OSError as second:
                 self._fail(f"{segment.name}: {error}; then {second}", error)
-            if error.errno in _NO_SPACE:
+            if error.errno in NO_SPACE:
                 raise LogFull(f"{segment.name}: {error}") from error
             self._fail(f"{segment.name}: {error}", error)
 
@@ -490,6 +497,12 @@ class WriteAheadLog:
         self._synced = (new.sequence, new.head_end)
 
 
+def _truncate(directory: Directory, segment: _Segment, size_bytes: int, fsync: bool) -> None:
+    """Withdraws the recorded size first, so that the shorter file does not look like damage after a crash."""
+    record_newest(directory, Newest(segment.name, 0), fsync)
+    segment.file.truncate(size_bytes)
+
+
 def _keep(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:
     """Make sure that `data[begin:end]`, as it was read from the file, is on disk, and zeros behind it.
 
@@ -510,7 +523,7 @@ def _make_segment_file(directory: Directory, size_bytes: int, fsync: bool) -> Fi
     try:
         file = directory.create(NEXT_SEGMENT_NAME)
     except OSError as error:
-        if error.errno in _NO_SPACE:
+        if error.errno in NO_SPACE:
             raise LogFull(f"{NEXT_SEGMENT_NAME}: {error}") from error
         raise
     try:
@@ -520,7 +533,7 @@ def _make_segment_file(directory: Directory, size_bytes: int, fsync: bool) -> Fi
     except OSError as error:
         file.close()
         directory.remove(NEXT_SEGMENT_NAME)
-        if error.errno in _NO_SPACE:
+        if error.errno in NO_SPACE:
             raise LogFull(f"{NEXT_SEGMENT_NAME}: {error}") from error
         raise
     return file
@@ -542,9 +555,10 @@ def _install(
         directory.rename(NEXT_SEGMENT_NAME, name)
         if fsync:
             directory.sync()
+        record_newest(directory, Newest(name, capacity), fsync)
     except OSError as error:
         file.close()
-        if error.errno in _NO_SPACE and NEXT_SEGMENT_NAME in directory.names():
+        if error.errno in NO_SPACE and NEXT_SEGMENT_NAME in directory.names():
             directory.remove(NEXT_SEGMENT_NAME)
             raise LogFull(f"{NEXT_SEGMENT_NAME}: {error}") from error
         raise

@@ -5,6 +5,7 @@ from typing import Final
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
 from kvorum.node.raft.wal.errors import LogDamaged
+from kvorum.node.raft.wal.newest import Newest
 from kvorum.node.raft.wal.record import (
     Record,
     RecordReader,
@@ -34,7 +35,8 @@ def place_snapshot(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
 class Replay:
     """The state after the segments given so far; give them in the order of their sequence."""
 
-    def __init__(self, cache_bytes: int) -> None:
+    def __init__(self, cache_bytes: int, newest: Newest | None = None) -> None:
+        self._newest = newest
         self.metadata = b""
         self.hard_state = NO_HARD_STATE
         self.snapshot = NO_SNAPSHOT
@@ -78,6 +80,10 @@ class Replay:
         if verdict is TailEnd.DAMAGED or (verdict is TailEnd.TORN and not last):
             raise LogDamaged(name, reader.offset, "a record with a wrong checksum")
         self.torn = verdict is TailEnd.TORN
+        newest = self._newest
+        ends_in_zeros = not self.torn and reader.offset < len(data)
+        if newest is not None and newest.segment == name and len(data) < newest.size_bytes and not ends_in_zeros:
+            raise LogDamaged(name, len(data), f"the file was truncated: it had {newest.size_bytes} bytes")
         self.chain = reader.chain
         self.synced_offset = synced_before(data, last_offset) if head_end else reader.offset
         return head_end or reader.offset, reader.offset

@@ -1,6 +1,7 @@
 """The names of the log's files and what stands at the head of each."""
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from kvorum.node.raft.core.messages import HardState
@@ -29,6 +30,11 @@ def parse_segment_name(name: str) -> tuple[int, int] | None:
     """(sequence, first index), or None when the file is no segment."""
     match = _NAME.fullmatch(name)
     return (int(match[1], 16), int(match[2], 16)) if match else None
+
+
+def segments_among(names: Iterable[str]) -> list[tuple[int, int, str]]:
+    """(sequence, first index, name) of each segment among these file names, oldest first."""
+    return sorted((*parsed, name) for name in names if (parsed := parse_segment_name(name)))
 
 
 def encode_head(

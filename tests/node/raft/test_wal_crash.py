@@ -15,7 +15,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDisk
-from tests.node.raft.wal_logs import METADATA, content, create, entry, everything, reopen
+from tests.node.raft.wal_logs import METADATA, content, create, entry, everything, reopen, segment_names
 
 State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
 
@@ -66,9 +66,10 @@ def written_log(sizes: list[int], *, segment_bytes: int = 1 << 16) -> tuple[Simu
     return disk, offsets
 
 
-def test_every_cut_of_the_file_opens_with_exactly_the_whole_records() -> None:
+def test_every_cut_of_a_file_of_unknown_size_opens_with_exactly_the_whole_records() -> None:
     sizes = [10, 700, 1300, 0, 33]
     disk, offsets = written_log(sizes)
+    disk.entries = {name: disk.entries[name] for name in segment_names(disk)}  # as release 0.1.0 leaves it
     for cut in range(offsets[0], offsets[-1] + 1):
         after = deepcopy(disk)
         del content(after)[cut:]
@@ -127,7 +128,7 @@ def test_one_flipped_bit_before_the_last_record_is_refused_with_file_and_offset(
 class TestSegmentsThatDoNotFit:
     def setup_method(self) -> None:
         self.disk, _ = written_log([500] * 30, segment_bytes=4096)
-        self.names = sorted(self.disk.entries)
+        self.names = segment_names(self.disk)
         assert len(self.names) == 5
 
     def refused(self, name: str, reason: str) -> None:
@@ -146,7 +147,7 @@ class TestSegmentsThatDoNotFit:
 
     def test_one_of_another_log_at_its_place(self) -> None:
         other, _ = written_log([501] * 30, segment_bytes=4096)
-        assert sorted(other.entries) == self.names
+        assert segment_names(other) == self.names
         self.disk.entries[self.names[2]] = other.entries[self.names[2]]
         self.refused(self.names[2], "does not continue the segment before")
 
@@ -373,7 +374,7 @@ class TestSyncInAThread:
         remover.join(0.2)
         assert remover.is_alive()  # it waits for the sync to end before it closes the file
         self.finish(helper, remover)
-        assert len(self.disk.entries) == self.disk.open_files == 2
+        assert len(segment_names(self.disk)) == self.disk.open_files == 2
 
     def test_a_cut_waits_for_the_segment_being_made(self) -> None:
         helper = self.run(self.log.prepare_segment)

@@ -17,7 +17,7 @@ from kvorum.node.raft.wal.log import TornTail, WriteAheadLog, holds_log
 from kvorum.node.raft.wal.record import SnapshotRecord, record_size
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
-from tests.node.raft.wal_logs import METADATA, SMALL, content, create, entry, everything, reopen
+from tests.node.raft.wal_logs import METADATA, SMALL, content, create, entry, everything, reopen, segment_names
 
 
 class TestOnTheRealDisk:
@@ -39,8 +39,12 @@ class TestOnTheRealDisk:
         path = tmp_path / "member" / "wal"
         with WriteAheadLog.create(DiskDirectory(path), METADATA) as log:
             log.prepare_segment()
-            assert sorted(path.iterdir()) == [path / "0.tmp", path / "0000000000000000-0000000000000001.wal"]
-            for file in path.iterdir():
+            assert sorted(path.iterdir()) == [
+                path / "0.tmp",
+                path / "0000000000000000-0000000000000001.wal",
+                path / "newest-0000000000000000-0000000000000001-64000000",
+            ]
+            for file in path.glob("0*"):
                 assert file.stat().st_size == 64_000_000
                 assert file.stat().st_blocks * 512 >= 64_000_000  # preallocated, not only long
                 assert file.stat().st_mode & 0o777 == 0o600
@@ -92,11 +96,12 @@ class TestOnTheRealDisk:
     def test_a_torn_file_is_cut_on_disk(self, tmp_path: Path) -> None:
         with WriteAheadLog.create(DiskDirectory(tmp_path), METADATA, segment_bytes=SMALL) as log:
             log.append([entry(1)])
-            end = log.append([entry(2)])
+            end = log.append([entry(2, size=1000)])
         file = tmp_path / "0000000000000000-0000000000000001.wal"
         used = len(file.read_bytes().rstrip(b"\0"))
         with file.open("r+b") as handle:
-            handle.truncate(used - 5)
+            handle.seek(1024)
+            handle.write(bytes(512))
         with WriteAheadLog.open(DiskDirectory(tmp_path), segment_bytes=SMALL) as log:
             assert log.torn == TornTail(file.name, used - end)
             assert log.last_index == 1
@@ -268,7 +273,7 @@ class TestSegments:
             log.remove_released()
             # Each for good before the next: else power loss could bring back one and not the one behind it.
             assert operations == ["remove", "sync"] * (count - 5)
-            assert len(disk.entries) == 5
+            assert len(segment_names(disk)) == 5
 
     def test_release_waits_until_its_snapshot_is_synced(self, disk: SimulatedDisk) -> None:
         with create(disk) as log:
@@ -329,12 +334,14 @@ class TestSegments:
                 log.append([entry(log.last_index + 1)])
             assert ("create", "0.tmp") not in operations
             assert "0.tmp" not in disk.entries
-            first, second = sorted(disk.entries)
+            first, second = segment_names(disk)
             # In this order: else power loss could leave a segment whose one before, or whose own head, is not whole.
             assert [call for call in operations if call[0] in ("sync", "rename")] == [
                 ("sync", first),
                 ("sync", "0.tmp"),
                 ("rename", "0.tmp"),
+                ("sync", "."),
+                ("rename", "newest-0000000000000000-0000000000000001-4096"),
                 ("sync", "."),
             ]
             assert operations[-1] == ("write", second)

@@ -32,4 +32,8 @@ def everything(log: WriteAheadLog) -> list[Entry]:
 
 
 def content(disk: SimulatedDisk, place: int = -1) -> bytearray:
-    return disk.entries[sorted(name for name in disk.entries if name.endswith(".wal"))[place]].content
+    return disk.entries[segment_names(disk)[place]].content
+
+
+def segment_names(disk: SimulatedDisk) -> list[str]:
+    return sorted(name for name in disk.entries if name.endswith(".wal"))
