@@ -1,5 +1,6 @@
 """Sockets to listen on; what fails is said in the reference's words (behaviour S37)."""
 
+import errno
 import socket
 import stat
 from pathlib import Path
@@ -9,8 +10,27 @@ class ListenFailed(Exception):
     """A listener cannot be had; the text says why."""
 
 
-def bind_tcp(host: str, port: int, *, reuse_port: bool = False) -> socket.socket:
-    """A bound socket, not blocking; `::` takes IPv4 too. Raises ListenFailed."""
+def bind_tcp(host: str, port: int, *, reuse_port: bool = False, dual_stack: bool = True) -> socket.socket:
+    """A bound, non-blocking socket. As in Go, `0.0.0.0` and `::` both accept IPv4 and IPv6; without `dual_stack`,
+    `0.0.0.0` accepts only IPv4. Raises ListenFailed."""
+    try:
+        if host == "::" or (host == "0.0.0.0" and dual_stack):
+            return _bind_wildcard(port, reuse_port)
+        return _bind(host, port, reuse_port)
+    except OSError as error:
+        raise listen_failed(tcp_place(host, port), error) from None
+
+
+def _bind_wildcard(port: int, reuse_port: bool) -> socket.socket:
+    try:
+        return _bind("::", port, reuse_port)
+    except OSError as error:
+        if error.errno not in (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.EADDRNOTAVAIL):
+            raise
+    return _bind("0.0.0.0", port, reuse_port)  # this host has no IPv6
+
+
+def _bind(host: str, port: int, reuse_port: bool) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -20,9 +40,9 @@ def bind_tcp(host: str, port: int, *, reuse_port: bool = False) -> socket.socket
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
         sock.bind((host, port))
-    except OSError as error:
+    except OSError:
         sock.close()
-        raise listen_failed(tcp_place(host, port), error) from None
+        raise
     sock.setblocking(False)
     return sock
 

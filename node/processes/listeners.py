@@ -40,13 +40,14 @@ def bind(places: Sequence[tuple[Url, Serves]], reuse_port: bool) -> list[Listene
     with nothing left open."""
     listeners: list[Listener] = []
     taken: list[_Address] = []
+    ipv6_ports = {url.address[1] for url, _ in places if not url.is_unix and ":" in url.address[0]}
     try:
         for url, serves in places:
             twin = next((one for one in listeners if _may_share(one, url, serves)), None)
             if twin is not None:
                 listeners.append(Listener(url, serves, twin.fd))
                 continue
-            sock = bind_unix(url.socket_path) if url.is_unix else _bind_tcp(url, reuse_port)
+            sock = bind_unix(url.socket_path) if url.is_unix else _bind_tcp(url, reuse_port, ipv6_ports)
             address = _address(sock)
             listeners.append(Listener(url, serves, sock.detach()))
             # The kernel sees this only once both listen.
@@ -102,11 +103,12 @@ def _overlap(one: _Address, other: _Address) -> bool:
     return len(hosts) == 1 or "::" in hosts or ("0.0.0.0" in hosts and not any(":" in host for host in hosts))
 
 
-def _bind_tcp(url: Url, reuse_port: bool) -> socket.socket:
+def _bind_tcp(url: Url, reuse_port: bool, ipv6_ports: set[str]) -> socket.socket:
+    """On `ipv6_ports` another URL listens on an IPv6 address, with which a dual-stack socket would collide."""
     host, port = url.address
     if len(port) > 5 or int(port or "0") > 65535:
         raise ListenFailed(f"listen tcp: address {port}: invalid port")
-    return bind_tcp(_literal(host), int(port or "0"), reuse_port=reuse_port)
+    return bind_tcp(_literal(host), int(port or "0"), reuse_port=reuse_port, dual_stack=port not in ipv6_ports)
 
 
 def _literal(host: str) -> str:

@@ -1,5 +1,6 @@
 """Listeners for clients and members (behaviour S37, HT22-HT24, HT27)."""
 
+import errno
 import os
 import socket
 from pathlib import Path
@@ -32,9 +33,7 @@ def port() -> int:
     return held.number
 
 
-@pytest.mark.parametrize(
-    ("host", "name"), [("127.0.0.1", "127.0.0.1"), ("localhost", "127.0.0.1"), ("0.0.0.0", "0.0.0.0")]
-)
+@pytest.mark.parametrize(("host", "name"), [("127.0.0.1", "127.0.0.1"), ("localhost", "127.0.0.1")])
 def test_tcp(host: str, name: str, port: int) -> None:
     bound = bind(f"http://{host}:{port}")
     try:
@@ -47,12 +46,29 @@ def test_tcp(host: str, name: str, port: int) -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="no IPv6 here")
-def test_the_unspecified_ipv6_address_takes_ipv4_too(port: int) -> None:
-    bound = bind(f"http://[::]:{port}")
+@pytest.mark.parametrize("hosts", [["[::]"], ["0.0.0.0"], ["0.0.0.0", "[::1]"]])
+def test_wildcard_addresses_accept_ipv4_and_ipv6(hosts: list[str], port: int) -> None:
+    bound = bind(*(f"http://{host}:{port}" for host in hosts))
     try:
         for host in ("127.0.0.1", "::1"):
             with socket.create_connection((host, port), timeout=5):
                 pass
+    finally:
+        listeners.close(bound)
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
+def test_wildcard_addresses_on_a_host_without_ipv6(host: str, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Ipv4Only(socket.socket):
+        def __init__(self, family: int = -1, kind: int = -1, fileno: int | None = None) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+            super().__init__(family, kind, fileno=fileno)
+
+    monkeypatch.setattr(socket, "socket", Ipv4Only)
+    bound = bind(f"http://{host}:{port}")
+    try:
+        assert bound_name(bound[0].fd) == ("0.0.0.0", port)
     finally:
         listeners.close(bound)
 
