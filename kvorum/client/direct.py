@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import select
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -188,13 +187,8 @@ class Line:
         if waits_ms == self._waits_ms:
             return
         self._waits_ms = waits_ms
-        if self._tls is not None:
-            self._socket.settimeout(waits_ms / 1000 or None)
-            return
-        # The kernel's own limits spare the question before each read and write whether it would wait.
-        limit = struct.pack("ll", waits_ms // 1000, waits_ms % 1000 * 1000)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
+        # Not SO_RCVTIMEO: each signal restarts that timer, and gevent's sockets ignore it.
+        self._socket.settimeout(waits_ms / 1000 or None)
 
     def flush(self) -> None:
         """Send what there is."""
@@ -203,7 +197,7 @@ class Line:
         while data:
             try:
                 self._socket.sendall(data)
-            except (TimeoutError, BlockingIOError):  # half a frame has gone: nothing can follow it
+            except TimeoutError:  # half a frame has gone: nothing can follow it
                 raise ConnectionError("the server takes nothing") from None
             if not connection.unfinished:
                 break
@@ -212,10 +206,7 @@ class Line:
 
     def read(self) -> bytes:
         """Wait for something to come. Raises TimeoutError when nothing has."""
-        try:
-            data = self._socket.recv(RECEIVE_BYTES)
-        except BlockingIOError:
-            raise TimeoutError from None
+        data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionResetError("connection closed by the server")
         return data
@@ -330,7 +321,7 @@ class Direct:
             if now < self._not_before:
                 return None
             try:
-                patience_s = SILENCE_S if several else timeout_s
+                patience_s = SILENCE_S if several and (timeout_s is None or timeout_s > SILENCE_S) else timeout_s
                 line = self._line = Line(self._endpoints[0], self._tls, self._server_name, self._limits, patience_s)
             except OSError:
                 self._fail()

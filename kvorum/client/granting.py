@@ -9,14 +9,14 @@ from kvorum import errors
 from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.asking import Asks, Deadline, Timeout
-from kvorum.client.faults import EtcdError
+from kvorum.client.faults import EtcdError, NoSpace
 from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 
 
 async def grant(core: Asks, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
     """Make a lease. Its number is chosen here, so that one whose answer was lost is found again."""
-    chosen = id or random.getrandbits(62) + 1
+    chosen = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=chosen)
     reply: rpc.LeaseGrantResponse | None = await _once(core, api.LEASE_GRANT, request, errors.LEASE_EXIST, timeout)
     return reply if reply is not None else rpc.LeaseGrantResponse(ID=chosen, TTL=ttl)
@@ -37,6 +37,6 @@ async def _once(core: Asks, method: Method[Any, Any], request: Any, done: Status
         except EtcdError as error:
             if in_doubt and error.message == done.message:
                 return None
-            if not error.maybe_applied or deadline.passed:
+            if not error.maybe_applied or isinstance(error, NoSpace) or deadline.passed:
                 raise
             in_doubt = True

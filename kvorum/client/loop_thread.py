@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextvars import Context
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from kvorum.client.faults import Closed
@@ -79,23 +80,17 @@ class _Job(Generic[T]):
         return self._result  # type: ignore[return-value]
 
 
-class LoopThread:
-    """Runs coroutines for threads that wait for them."""
+class LoopRunner:
+    """Runs coroutines in an event loop, for threads that wait for them."""
 
-    def __init__(self) -> None:
-        self._loop: Final = asyncio.new_event_loop()
+    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context | None = None) -> None:
+        self._loop: Final = loop
+        self._context: Final = context
         self._jobs: deque[_Job[Any]] = deque()
         """Those that are to begin."""
         self._woken = False
         """Whether the loop will look at them in any case: many threads share one wake."""
         self._ended = False
-        self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
-        self._thread.start()
-
-    @property
-    def ident(self) -> int | None:
-        """As `threading.get_ident` gives it."""
-        return self._thread.ident
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """What the coroutine returns or raises. An interrupted caller leaves it cancelled."""
@@ -106,7 +101,7 @@ class LoopThread:
         elif not self._woken:
             self._woken = True
             try:
-                self._loop.call_soon_threadsafe(self._begin)
+                self._loop.call_soon_threadsafe(self._begin, context=self._context)
             except RuntimeError:  # it has just been closed
                 self._refuse()
         try:
@@ -128,6 +123,20 @@ class LoopThread:
             except IndexError:
                 return
             job.refuse()
+
+
+class LoopThread(LoopRunner):
+    """An event loop in a thread of its own."""
+
+    def __init__(self) -> None:
+        super().__init__(asyncio.new_event_loop())
+        self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
+        self._thread.start()
+
+    @property
+    def ident(self) -> int | None:
+        """As `threading.get_ident` gives it."""
+        return self._thread.ident
 
     def stop(self) -> None:
         """End the loop, after its tasks have had a moment to tidy up. Stopping again does nothing."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -12,6 +13,7 @@ from kvorum.client.faults import Closed
 from kvorum.errors import Code
 
 if TYPE_CHECKING:
+    from kvorum.client.gevent_loop import GeventLoop
     from kvorum.client.loop_thread import LoopThread
 
 T = TypeVar("T")
@@ -26,7 +28,7 @@ class Runner:
         self._close = close
         self._forget = forget
         self._lock = threading.Lock()
-        self._thread: LoopThread | None = None
+        self._thread: LoopThread | GeventLoop | None = None
         self._end: weakref.finalize[[], Runner] | None = None
         self.closed = False
         _RUNNERS.add(self)
@@ -69,14 +71,12 @@ class Runner:
                 assert self._end is not None
                 self._end()
 
-    def _started(self) -> LoopThread:
-        from kvorum.client.loop_thread import LoopThread
-
+    def _started(self) -> LoopThread | GeventLoop:
         with self._lock:
             if self.closed:
                 raise Closed("the client is closed", Code.CANCELLED)
             if self._thread is None:
-                self._thread = LoopThread()
+                self._thread = _start_loop()
                 # Also for a client that nobody closes: when it is collected, or the interpreter exits.
                 self._end = weakref.finalize(self, self._thread.stop)
             return self._thread
@@ -86,6 +86,17 @@ class Runner:
         _FORSAKEN.append((self._thread, self._end, self._forget()))
         self._thread = self._end = None
         self._lock = threading.Lock()
+
+
+def _start_loop() -> LoopThread | GeventLoop:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        from kvorum.client.gevent_loop import GeventLoop
+
+        return GeventLoop()
+    from kvorum.client.loop_thread import LoopThread
+
+    return LoopThread()
 
 
 class _End:
