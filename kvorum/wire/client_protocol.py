@@ -136,7 +136,8 @@ class ClientProtocol(asyncio.Protocol):
         """Close the connection."""
         self.connection.leave()
         self.write()
-        if self._transport is not None:
+        # A second close detaches asyncio's TLS transport from its connection; `abort` then raises or does nothing.
+        if self._transport is not None and not self._transport.is_closing():
             self._transport.close()
 
     def _flush_soon(self) -> None:
