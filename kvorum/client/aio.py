@@ -273,11 +273,14 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
         """The replies to a request that has many, such as `api.SNAPSHOT`."""
         return self._core.replies(method, request, endpoint=endpoint, timeout=timeout)
 
-    def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False) -> AsyncWatchReplies:
-        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events."""
+    def watch_replies(
+        self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
+    ) -> AsyncWatchReplies:
+        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
+        revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
         from kvorum.client.watching import AsyncWatchReplies
 
-        return AsyncWatchReplies(self._core, request, progress=progress)
+        return AsyncWatchReplies(self._core, request, progress=progress, seen=seen)
 
 
 def client_of(core: Core) -> AsyncClient:

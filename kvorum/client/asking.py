@@ -130,6 +130,9 @@ class Streams(Protocol):
     def expecting(self) -> AbstractContextManager[object]:
         """Something is under way that a member answers at once."""
 
+    def fails_over(self, code: int, text: str) -> bool:
+        """Whether a stream that failed so is retried at the next endpoint."""
+
     def avoid(self, address: str) -> None:
         """It does not serve: the next call goes elsewhere."""
 

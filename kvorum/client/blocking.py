@@ -301,15 +301,18 @@ class Client(BlockingCalls):
         """The replies to a request that has many, such as `api.SNAPSHOT`."""
         return self._each(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
 
-    def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False) -> WatchReplies:
-        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events."""
+    def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0) -> WatchReplies:
+        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
+        revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
         from kvorum.client.blocking_watching import WatchReplies
         from kvorum.client.watching import AsyncWatchReplies
 
         line = self._watch_line()
         if line is None:
-            return WatchReplies(self._runner, AsyncWatchReplies(self._inner._core, request, progress=progress))
-        inner = AsyncWatchReplies(line, request, progress=progress)
+            return WatchReplies(
+                self._runner, AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
+            )
+        inner = AsyncWatchReplies(line, request, progress=progress, seen=seen)
         line.serve(inner)
         return WatchReplies(line, inner)
 

@@ -103,7 +103,7 @@ class PriorityQueue:
 class Live(Mapping[Text, KeyValue]):
     """All keys with a prefix, as they are a moment later: `cfg["cfg/mode"].text`. Read it while `with` is open.
 
-    It outlives lost connections, and compactions of the history that it needs: then it reads anew.
+    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
     """
 
     def __init__(self, runner: Runs, inner: AsyncLive) -> None:

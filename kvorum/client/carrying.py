@@ -65,8 +65,8 @@ async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at:
 
 
 async def first_event(core: Core, want: NextEvent) -> rpc.WatchResponse:
-    """The first event at any of the watches, alone; none when history was compacted."""
-    watches = [AsyncWatchReplies(core, request) for request in want.watches]
+    """The first event at any of the watches, alone; none when history was compacted or rolled back."""
+    watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in want.watches]
     tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -25,6 +25,7 @@ from kvorum.client.faults import (
     Unavailable,
     fault,
     may_be_applied,
+    needs_failover,
 )
 from kvorum.client.faults import Timeout as TimedOut
 from kvorum.client.identity import ANYWHERE
@@ -247,7 +248,7 @@ class Core:
                 if error.text in TOKEN_REFUSED and not told and logins < LOGINS and self._identity.forget(token):
                     logins += 1
                     continue
-                if error.code == Code.UNAVAILABLE and not told and endpoint is None:
+                if self.fails_over(error.code, error.text) and not told and endpoint is None:
                     tried.add(call.address)
                     self.avoid(call.address)
                     if self.current not in tried:
@@ -275,7 +276,7 @@ class Core:
                     logins += 1
                     continue
                 left_s = deadline.left_s
-                if error.code != Code.UNAVAILABLE or (left_s is not None and left_s <= pause_s):
+                if not self.fails_over(error.code, error.text) or (left_s is not None and left_s <= pause_s):
                     raise fault(error.code, error.text) from None
                 self.avoid(call.address)
             finally:
@@ -334,6 +335,10 @@ class Core:
                 return known
         return given
 
+    def fails_over(self, code: int, text: str) -> bool:
+        """Whether a login or stream that failed so is retried at the next endpoint."""
+        return needs_failover(code, text, len(self.endpoints))
+
     def avoid(self, address: str) -> None:
         """It does not serve: the next call goes elsewhere."""
         if self._upstream is not None:
@@ -385,15 +390,17 @@ class Core:
         request = identity.login_request()
         now = self.upstream.now
         until = max(now() + DEFAULT_TIMEOUT_S, give_up_at or 0.0)
+        pause_s = PAUSE_S
         while True:
             outcome = self.upstream.ask(AUTHENTICATE, request, (), now(), until)
             with self.expecting():
                 await outcome
-            if outcome.code != Code.UNAVAILABLE or now() + PAUSE_MAX_S >= until:
+            if not self.fails_over(outcome.code, outcome.text) or now() + PAUSE_MAX_S >= until:
                 break
             self._refusal = outcome
             self.avoid(outcome.channel.address)
-            await asyncio.sleep(PAUSE_MAX_S * random.random())
+            await self.pause(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
         if outcome.text == AUTH_NOT_ENABLED.message:
             identity.take("")
         elif outcome.code:

@@ -74,6 +74,16 @@ class Compacted(EtcdError):
         return f"{super().__str__()}{since}{what}"
 
 
+class RolledBack(Compacted):
+    """The cluster is below a revision that the client has seen, as after a restore from a backup. As after a
+    compaction, read the keys again."""
+
+    @classmethod
+    def below(cls, seen: int, watched: str = "") -> RolledBack:
+        """The error for a client that has seen this revision."""
+        return cls(f"the cluster was rolled back: it is below revision {seen}, which it had reached", watched=watched)
+
+
 class FutureRevision(EtcdError):
     """The revision that was asked for has not been reached."""
 
@@ -99,7 +109,8 @@ class Refused(EtcdError):
 
 
 class NoSpace(EtcdError):
-    """The database is full: reads and deletes still work, and an operator must act."""
+    """The database is full: reads and deletes still work, and an operator must act. etcd also reports this for
+    writes that it has applied, so `maybe_applied` is true."""
 
 
 class Busy(EtcdError):
@@ -189,7 +200,12 @@ _DOUBTFUL: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Co
 
 def may_be_applied(code: int, text: str) -> bool:
     """Whether a write that was sent and ended so may have been done."""
-    return code in _DOUBTFUL and text not in _REFUSALS
+    return (code in _DOUBTFUL and text not in _REFUSALS) or text == errors.NO_SPACE.message
+
+
+def needs_failover(code: int, text: str, endpoints: int) -> bool:
+    """Whether a login or stream that failed so is retried at the next of so many endpoints."""
+    return code == Code.UNAVAILABLE or (endpoints > 1 and text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
 
 
 def fault(code: int, text: str, endpoint: str = "", maybe_applied: bool = False) -> EtcdError:

@@ -22,7 +22,6 @@ from kvorum.client.faults import TOKEN_REFUSED, EtcdError, LeaseNotFound, Unavai
 from kvorum.client.faults import Timeout as TimedOut
 from kvorum.client.granting import grant, revoke
 from kvorum.client.settings import log
-from kvorum.errors import Code
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire import grpc
@@ -194,7 +193,7 @@ class Renewals:
         self._stream = None
         if text in TOKEN_REFUSED:
             self._core.log_in_again(self._token)
-        elif code == Code.UNAVAILABLE:
+        elif self._core.fails_over(code, text):
             self._core.avoid(self._address)
         self._wake.set()
 

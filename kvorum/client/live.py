@@ -10,7 +10,7 @@ from typing import Final, Self
 
 from kvorum.client import api, values
 from kvorum.client.core import PAUSE_MAX_S, Core
-from kvorum.client.faults import Closed, Compacted, EtcdError, Timeout, Unavailable
+from kvorum.client.faults import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
 from kvorum.client.requests import span
 from kvorum.client.settings import log
 from kvorum.client.values import KeyValue, Text, to_bytes
@@ -25,7 +25,7 @@ PAGE: Final = 1000
 class AsyncLive(Mapping[Text, KeyValue]):
     """All keys with a prefix, as they are a moment later: `cfg["cfg/mode"].text`. Read it while `async with` is open.
 
-    It outlives lost connections, and compactions of the history that it needs: then it reads anew.
+    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
     """
 
     def __init__(self, core: Core, prefix: Text) -> None:
@@ -35,6 +35,9 @@ class AsyncLive(Mapping[Text, KeyValue]):
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Condition()
         self._error: EtcdError | None = None
+        self._reloads = 0
+        self._reloads_reported = 0
+        """A reload after a rollback is a change that does not raise the revision."""
         self.revision = 0
         """It is as the store was at this revision, or later."""
 
@@ -64,10 +67,16 @@ class AsyncLive(Mapping[Text, KeyValue]):
         """Wait for the next change; gives its revision. With `after` return at once if there was one since. Raises
         EtcdError when it cannot go on, and Closed after `close`."""
         seen = self.revision if after is None else after
+        reloads = self._reloads_reported if seen > self.revision else self._reloads
+
+        def has_changed() -> bool:
+            return self.revision > seen or self._reloads > reloads
+
         async with self._changed:
-            await self._changed.wait_for(lambda: self.revision > seen or self._error is not None)
-        if self.revision <= seen and self._error is not None:
+            await self._changed.wait_for(lambda: has_changed() or self._error is not None)
+        if not has_changed() and self._error is not None:
             raise self._error
+        self._reloads_reported = self._reloads
         return self.revision
 
     async def close(self) -> None:
@@ -104,17 +113,19 @@ class AsyncLive(Mapping[Text, KeyValue]):
                 break
             first = reply.kvs[-1].key + b"\0"
         self._items = items
+        if revision <= self.revision:
+            self._reloads += 1
         await self._tell(revision)
         request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
-        return AsyncWatchReplies(self._core, request)
+        return AsyncWatchReplies(self._core, request, seen=revision)
 
     async def _follow(self, watch: AsyncWatchReplies) -> None:
         try:
             while True:
                 try:
                     reply = await watch.next()
-                except Compacted:
-                    log().info("the history that a live prefix needs was compacted: it is read anew")
+                except Compacted as error:
+                    log().info("reloading a live prefix: %s", error)
                     watch = await self._read_again()
                     continue
                 for event in reply.events:
@@ -124,6 +135,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
                         self._items[event.kv.key] = values.key_value(event.kv)
                 await self._tell(reply.events[-1].kv.mod_revision)
         except EtcdError as error:
+            if not isinstance(error, Closed):
+                log().warning("a live prefix is no longer updated: %s", error)
             self._error = error
             await self._tell(self.revision)
         finally:
@@ -133,7 +146,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         while True:
             try:
                 return await self._read()
-            except (Unavailable, Timeout, Compacted):
+            except (Unavailable, Timeout, Compacted, FutureRevision):
                 await asyncio.sleep(PAUSE_MAX_S)
 
     async def _tell(self, revision: int) -> None:

@@ -86,13 +86,24 @@ class AsyncDoubleBarrier:
             if place == self._count - 1:
                 await self._core.ask(api.PUT, rpc.PutRequest(key=ready))
             else:
-                own = reply.kvs[place].create_revision
-                event = rpc.WatchCreateRequest(key=ready, start_revision=own, filters=[rpc.WatchCreateRequest.NODELETE])
-                await first_event(self._core, NextEvent((event,)))
+                await self._wait_ready(ready, reply.kvs[place].create_revision)
             entered = True
         finally:
             if not entered:
                 self._core.tidy(lease.close())
+
+    async def _wait_ready(self, ready: bytes, entered_at: int) -> None:
+        """Return when the last process has written the key `ready`."""
+        put = rpc.WatchCreateRequest(key=ready, start_revision=entered_at, filters=[rpc.WatchCreateRequest.NODELETE])
+        while not (await first_event(self._core, NextEvent((put,)))).events:
+            # The history was compacted or rolled back, so the current keys decide.
+            reply = await self._core.ask(api.TXN, Txn([], [Get(self._key), Get(ready)]).to_request())
+            own, written = (response.response_range.kvs for response in reply.responses)
+            if not own:
+                raise LockLost("the waiter's key was deleted before all processes had entered")
+            if written and written[0].mod_revision > entered_at:
+                return
+            put.start_revision = reply.header.revision + 1
 
     async def leave(self) -> None:
         """Return when all have left."""

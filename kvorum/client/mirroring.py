@@ -31,7 +31,7 @@ class AsyncMirror:
         copy anew, without what it has and the base does not."""
         first, last = span(prefix=self._prefix)
         request = rpc.WatchCreateRequest(key=first, range_end=last, start_revision=self.revision + 1)
-        async with AsyncWatch(self._core, request) as watch:
+        async with AsyncWatch(self._core, request, seen=self.revision) as watch:
             async for change in watch:
                 yield change
                 self.revision = change.revision

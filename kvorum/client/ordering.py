@@ -6,6 +6,8 @@ Linearizable reads never do. Serializable ones may, when the next call reaches a
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -14,7 +16,9 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.asking import Deadline, Timeout
 from kvorum.client.core import PAUSE_S, Core
-from kvorum.client.faults import Unavailable
+from kvorum.client.faults import RolledBack, Unavailable
+from kvorum.client.faults import Timeout as TimedOut
+from kvorum.client.rollback import is_rolled_back
 from kvorum.client.views import CoreView
 from kvorum.errors import Code
 
@@ -32,7 +36,7 @@ class OrderedCore(CoreView):
         self._newest = 0
 
     async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """See Core. Raises Unavailable when all members lag."""
+        """See Core. Raises Unavailable when all members lag, and RolledBack, once, after a rollback."""
         if method.path != api.RANGE.path:
             reply: Any = await self._whole.ask(method, request, endpoint=endpoint, timeout=timeout)
             self._newest = max(self._newest, reply.header.revision)
@@ -50,4 +54,10 @@ class OrderedCore(CoreView):
             self.avoid(self.current)
             if number >= len(self.endpoints) - 1:
                 await asyncio.sleep(PAUSE_S)
+        seen = self._newest
+        read = partial(self._whole.ask, api.RANGE, timeout=deadline.left_s)
+        with suppress(Unavailable, TimedOut):  # without a quorum, a rollback cannot be told from lag
+            if await is_rolled_back(read, getattr(request, "key", b""), seen):
+                self._newest = 0
+                raise RolledBack.below(seen)
         raise Unavailable(f"no member has reached revision {self._newest}", Code.UNAVAILABLE)

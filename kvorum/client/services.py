@@ -63,7 +63,9 @@ class AsyncService:
             yield dict(found)
             first, last = span(prefix=self._prefix)
             replies = AsyncWatchReplies(
-                self._core, rpc.WatchCreateRequest(key=first, range_end=last, start_revision=revision + 1)
+                self._core,
+                rpc.WatchCreateRequest(key=first, range_end=last, start_revision=revision + 1),
+                seen=revision,
             )
             try:
                 while True:

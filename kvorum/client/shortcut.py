@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum.client.asking import Asks, Deadline, Timeout
 from kvorum.client.direct import Direct
 from kvorum.client.endpoints import parse_endpoint
-from kvorum.client.faults import NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied
+from kvorum.client.faults import NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
 from kvorum.client.settings import Settings
 from kvorum.errors import AUTH_NOT_ENABLED, Code
 from kvorum.methods import AUTHENTICATE, REPEATABLE
@@ -66,8 +66,14 @@ class ShortcutCore:
         if not self._loop.here:
             limit_s = self.limit(timeout)
             began = time.monotonic()
-            if self._log_in_directly(limit_s):
-                reply = self._ask_directly(method, request, endpoint, limit_s)
+            left = limit_s
+            logged_in = not self._settings.identity.must_log_in
+            if not logged_in:
+                deadline = Deadline(limit_s)
+                logged_in = self._log_in_directly(limit_s)
+                left = deadline.left_s
+            if logged_in:
+                reply = self._ask_directly(method, request, endpoint, left)
                 if reply is not None:
                     return reply
             left = None if limit_s is None else max(0.0, limit_s - (time.monotonic() - began))
@@ -98,7 +104,10 @@ class ShortcutCore:
         if not identity.must_log_in:
             return True
         answer = self.direct.ask(AUTHENTICATE, identity.login_request(), (), timeout_s, repeatable=True)
-        if answer is None or answer.code == Code.UNAVAILABLE:
+        if answer is None:
+            return False
+        if needs_failover(answer.code, answer.text, len(self._settings.endpoints)):
+            self.direct.avoid(answer.endpoint)
             return False
         if answer.text == AUTH_NOT_ENABLED.message:
             identity.take("")

@@ -18,7 +18,7 @@ from weakref import WeakSet, ref
 from google.protobuf.message import Message
 
 from kvorum.client.direct import SILENCE_S, Line
-from kvorum.client.faults import Closed, EtcdError, Unavailable
+from kvorum.client.faults import Closed, EtcdError, Unavailable, needs_failover
 from kvorum.client.watching import AsyncWatchReplies
 from kvorum.errors import Code
 from kvorum.wire import grpc
@@ -210,6 +210,9 @@ class LineStreams:
         call = LineCall(line, path, settings.identity.fields, self)
         self._call = ref(call)
         return call
+
+    def fails_over(self, code: int, text: str) -> bool:
+        return needs_failover(code, text, len(self._endpoints))
 
     def avoid(self, address: str) -> None:
         if self._endpoints[0].address == address:

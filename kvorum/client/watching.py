@@ -6,8 +6,10 @@ holds up nobody else.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from itertools import groupby
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
@@ -15,9 +17,21 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from google.protobuf.message import DecodeError
 
 from kvorum.client import api, values
-from kvorum.client.faults import TOKEN_REFUSED, Closed, Compacted, EtcdError, Timeout, Unavailable, fault
+from kvorum.client.faults import (
+    TOKEN_REFUSED,
+    Busy,
+    Closed,
+    Compacted,
+    EtcdError,
+    RolledBack,
+    Timeout,
+    Unavailable,
+    fault,
+)
 from kvorum.client.replies import unreadable
 from kvorum.client.requests import to_text
+from kvorum.client.rollback import is_rolled_back
+from kvorum.client.settings import log
 from kvorum.client.values import Change, Event
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.methods import WATCH
@@ -39,17 +53,33 @@ READY_CHANGES: Final = 1000
 LOGINS: Final = 2
 """Refused tokens in a row before the refusal is the caller's."""
 
+QUIET_S: Final = 5.0
+"""A watch that has received nothing for this long requests progress. The response keeps load balancers from closing the
+stream, and advances the revision at which the watch resumes, which compaction would otherwise overtake."""
+
+QUIET_BACKOFF: Final = 3
+"""The interval grows up to this factor while the server ignores the requests, as etcd's proxy does."""
+
+_WHOLE_STREAM: Final = -1
+"""The watch ID in the response to a progress request."""
+
+_PROGRESS_REQUEST: Final = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString()
+
 _CODES: Final = {name: code for code, name in CODE_NAMES.items()}
 
 
 class AsyncWatchReplies:
     """The replies to one create request that have events, as if its stream never broke.
 
-    Raises Compacted when the history that it wants next is gone, and EtcdError when the server refuses it.
+    Raises Compacted when the history that it wants next is gone, RolledBack when the cluster returns at a lower
+    revision, and EtcdError when the server rejects the watch.
     """
 
-    def __init__(self, core: Streams, request: rpc.WatchCreateRequest, *, progress: bool = False) -> None:
-        """With `progress` replies without events come too: all up to their header's revision has been told."""
+    def __init__(
+        self, core: Streams, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
+    ) -> None:
+        """With `progress` replies without events come too: all up to their header's revision has been told. `seen` is
+        a revision that the caller knows the cluster to have reached."""
         self._core = core
         self._tells_progress = progress
         self._request = rpc.WatchCreateRequest()
@@ -60,7 +90,18 @@ class AsyncWatchReplies:
         self.next_revision = request.start_revision
         """Whoever takes events by `step` moves it on, and drops those before it: a lagging member of some releases
         sends what was not asked for."""
+        self._seen = seen
+        self._first_revision = request.start_revision
         self._reached = 0
+        """The revision of the last progress notification since the last event."""
+        self._confirmed = 0
+        """The revision of the notification before that one."""
+        self._quiet_at = 0.0
+        """When to request progress, by the monotonic clock; 0 until the reader waits for the next message."""
+        self._unanswered = 0
+        """Such requests since the last message."""
+        self._requested = 0
+        """The caller's own progress requests that have no response yet."""
         self._call: OpenCall | None = None
         self._pause_s = 0.0
         self._refusals = 0
@@ -75,7 +116,7 @@ class AsyncWatchReplies:
     @property
     def revision(self) -> int:
         """All changes up to this one have been handed out."""
-        return self.next_revision - 1
+        return max(self.next_revision - 1, self._confirmed) if self._confirmed else self.next_revision - 1
 
     @property
     def has_more(self) -> bool:
@@ -88,7 +129,7 @@ class AsyncWatchReplies:
         try:
             async with self._core.within(self._core.timeout_s):
                 if not self.next_revision:
-                    first = rpc.RangeRequest(key=self._request.key, limit=1, keys_only=True)
+                    first = rpc.RangeRequest(key=self._request.key or b"\0", limit=1, keys_only=True)
                     self.next_revision = (await self._core.ask(api.RANGE, first)).header.revision + 1
                 if self._call is None:
                     await self._reopen()
@@ -131,8 +172,52 @@ class AsyncWatchReplies:
         if self._call is None:
             self._held = None
             await self._reopen()
-        reply = await self._read()
+        reply = await (self._read() if self.has_more else self._read_or_probe())
         return None if reply is None else self._told(reply)
+
+    async def _read_or_probe(self) -> rpc.WatchResponse | None:
+        """Like `_read`, but probes the server and returns None once the stream has been quiet for QUIET_S."""
+        now = time.monotonic()
+        self._quiet_at = self._quiet_at or now + QUIET_S * min(self._unanswered or 1, QUIET_BACKOFF)
+        if now >= self._quiet_at:
+            self._quiet_at = 0.0
+            await self._probe()
+            return None
+        try:
+            async with self._core.within(self._quiet_at - now):
+                return await self._read()
+        except TimeoutError:
+            if self._end is not None:
+                raise self._end from None
+            return None
+
+    async def _probe(self) -> None:
+        # A server ignores progress requests while it is below the watch's start. Behind a proxy, which keeps the stream
+        # open while the members restart, that is the only sign of a rollback.
+        self._unanswered += 1
+        call = self._call
+        if call is None:
+            return  # it has just been closed
+        try:
+            async with self._core.within(QUIET_S):
+                await call.send(_PROGRESS_REQUEST)
+                if self._unanswered > 1:
+                    await self._check_rollback()
+        except RolledBack:
+            raise
+        except (RpcError, EtcdError, TimeoutError) as error:
+            # The next read reports a broken stream. An intact one stays valid, even after its token has expired.
+            log().info("probing the quiet watch of %s failed: %r", to_text(self._request), error)
+
+    @property
+    def _highest_seen(self) -> int:
+        """The highest revision that the cluster is known to have reached. A start revision may be in the future."""
+        return max(self._seen, self.revision) if self.next_revision > self._first_revision else self._seen
+
+    async def _check_rollback(self) -> None:
+        seen = self._highest_seen
+        if await is_rolled_back(partial(self._core.ask, api.RANGE), self._request.key, seen):
+            raise self._fail(RolledBack.below(seen, to_text(self._request)))
 
     def step_now(self) -> rpc.WatchResponse | None:
         """The same with what has come already, see `has_more`: plain replies all as one, which joined messages are to
@@ -156,9 +241,11 @@ class AsyncWatchReplies:
 
     def _told(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
         """What the caller gets of a reply, if anything."""
+        self._quiet_at = 0.0
+        self._unanswered = 0
         if not reply.events:
-            self._progress(reply)
-            return reply if self._tells_progress and not reply.created else None
+            return None if reply.created else self._progress(reply)
+        self._reached = self._confirmed = 0
         if self._held is not None:
             self._held.events.extend(reply.events)
             self._held.fragment = reply.fragment
@@ -171,7 +258,8 @@ class AsyncWatchReplies:
         """Have the server say how far it is; it answers only while nothing is left to tell."""
         call = self._call
         if call is not None:
-            await call.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
+            self._requested += 1
+            await call.send(_PROGRESS_REQUEST)
 
     def close(self) -> None:
         """End the watch."""
@@ -182,6 +270,7 @@ class AsyncWatchReplies:
     def go_back(self, revision: int) -> None:
         """What was told from this revision on has not reached the caller, and is to come again."""
         self.next_revision = revision
+        self._reached = self._confirmed = 0
         self._leave()
 
     def forget(self) -> object:
@@ -211,15 +300,18 @@ class AsyncWatchReplies:
             self._pause_s = min(max(2 * self._pause_s, PAUSE_S), PAUSE_MAX_S)
             try:
                 await self._try_open()
-            except (Unavailable, Timeout):
-                continue
+            except (Unavailable, Timeout, Busy):
+                self._leave()
+                if self._end is not None:
+                    raise
             except BaseException:
                 self._leave()  # it may not have been asked for yet
                 raise
 
     async def _try_open(self) -> None:
         """One try; returns without a stream when it is worth another."""
-        self._request.start_revision = self.next_revision
+        self._request.start_revision = self.next_revision = self.revision + 1
+        self._quiet_at = 0.0
         call = self._call = await self._core.stream(WATCH)
         if self._end is not None:  # it was closed meanwhile
             self._leave()
@@ -232,7 +324,11 @@ class AsyncWatchReplies:
             except RpcError as error:
                 self._on_end(error)
                 return
-            await self._read()
+            created = await self._read()
+        if created is not None:
+            if created.header.revision < self._highest_seen:
+                await self._check_rollback()
+            self._seen = max(self._seen, created.header.revision)
 
     async def _read(self) -> rpc.WatchResponse | None:
         """What comes next; None when the stream has ended and is to be opened again."""
@@ -270,10 +366,11 @@ class AsyncWatchReplies:
             return
         if error.text in TOKEN_REFUSED:
             self._refused(error.code, error.text)
-        elif error.code not in (Code.UNAVAILABLE, Code.INTERNAL, Code.UNKNOWN):
+        elif self._core.fails_over(error.code, error.text):
+            if call is not None:
+                self._core.avoid(call.address)
+        elif error.code not in (Code.INTERNAL, Code.UNKNOWN):
             raise self._fail(fault(error.code, error.text, call.address if call is not None else ""))
-        elif call is not None and error.code == Code.UNAVAILABLE:
-            self._core.avoid(call.address)
 
     def _on_cancel(self, reply: rpc.WatchResponse) -> None:
         """The server has ended the watch, or never began it."""
@@ -292,12 +389,18 @@ class AsyncWatchReplies:
         if self._refusals > LOGINS or not self._core.log_in_again(self._token):
             raise self._fail(fault(code, text))
 
-    def _progress(self, reply: rpc.WatchResponse) -> None:
-        """Nothing has happened up to the reply's revision. Some releases say so a little before they deliver the last
-        events, so it counts when it is said the next time."""
-        if not reply.created:
-            self.next_revision = max(self.next_revision, self._reached + 1)
-            self._reached = reply.header.revision
+    def _progress(self, reply: rpc.WatchResponse) -> rpc.WatchResponse | None:
+        """Record a progress notification, and return it if the caller wants it. etcd before 3.5.8 may send one ahead of
+        events that it covers, so it counts only when the next one follows with no event between them."""
+        self._confirmed = max(self._confirmed, self._reached)
+        self._reached = reply.header.revision
+        self._seen = max(self._seen, self._reached)
+        self._pause_s = 0.0
+        if reply.watch_id == _WHOLE_STREAM:
+            if not self._requested:
+                return None
+            self._requested -= 1
+        return reply if self._tells_progress else None
 
 
 def read_reason(reason: str) -> tuple[int, str]:
@@ -314,8 +417,8 @@ class AsyncWatch:
     In `async with` it stands from the first line of the block on; else from the first change that is asked for.
     """
 
-    def __init__(self, core: Streams, request: rpc.WatchCreateRequest) -> None:
-        self.replies = AsyncWatchReplies(core, request)
+    def __init__(self, core: Streams, request: rpc.WatchCreateRequest, *, seen: int = 0) -> None:
+        self.replies = AsyncWatchReplies(core, request, seen=seen)
         self.ready: deque[Change] = deque()
         """Changes that have come and were not asked for yet."""
 

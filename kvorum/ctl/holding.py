@@ -180,7 +180,7 @@ def _answer(client: Client, want: Any, lost: threading.Event) -> Any:
 def _first_event(client: Client, want: NextEvent, lost: threading.Event) -> WatchResponse:
     """The first event at any of the watches, alone; none when history was compacted. Who came before is waited for, and
     what else there is, looked at now and then."""
-    first, *others = [client.watch_replies(request) for request in want.watches]
+    first, *others = [client.watch_replies(request, seen=request.start_revision - 1) for request in want.watches]
     try:
         for replies in (first, *others):
             replies.open()

@@ -17,6 +17,7 @@ from kvorum.client.leasing.way import LeasingWay
 from kvorum.client.settings import PythonLog
 from kvorum.client.upstream import Upstream
 from kvorum.client.views import CoreView
+from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 
 Q = TypeVar("Q", bound=Message)
@@ -53,14 +54,19 @@ class LeasingCore(CoreView):
             return method.reply.FromString(known)
         deadline = Deadline(self.limit(timeout))
         logins = 0
+        failovers_left = len(self.endpoints) - 1
         while True:
             await self._whole.log_in(deadline.left_s)
-            token = self.token
+            token, address = self.token, self.current
             code, text, reply = await _through(way, path, message, deadline.left_s)
             if not code:
                 return method.reply.FromString(reply)
             if text in TOKEN_REFUSED and logins < LOGINS and self.log_in_again(token):
                 logins += 1
+                continue
+            if text == NOT_SUPPORTED_FOR_LEARNER.message and failovers_left:
+                failovers_left -= 1
+                self.avoid(address)
                 continue
             raise fault(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
 

@@ -69,7 +69,9 @@ export async function open(main, signal, parameters) {
   let start = 0;
   while (!signal.aborted) {
     try {
-      if (!start) start = (await api.range(prefix || "\0", prefix ? after(prefix) : "\0", { count_only: true }, signal)).revision + 1;
+      const { revision } = await api.range(prefix || "\0", "", { count_only: true }, signal);
+      // A cluster that was restored from a backup is below the revision at which the watch would resume.
+      if (!start || start > revision + 1) start = revision + 1;
       const next = await api.watch(prefix || "\0", prefix ? after(prefix) : "\0", start, signal);
       tell();
       for (let batch = await next(); batch; batch = await next()) {

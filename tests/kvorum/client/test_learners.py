@@ -1,0 +1,85 @@
+"""A client whose first endpoint is a learner moves to a voter."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from kvorum import AsyncClient, Client, Refused
+from loadtest.launcher import Kind, Server
+from tests.servers import start_kvorum
+
+
+@pytest.fixture(scope="module")
+def endpoints(tmp_path_factory):
+    with start_kvorum() as voter, closing(Server(Kind.KVORUM, tmp_path_factory.mktemp("m2"), name="m2")) as learner:
+        with Client(voter.address, timeout=30) as db:
+            db.add_member(f"http://{learner.peer_address}", learner=True)
+        learner.flags |= {
+            "initial-cluster": f"m1=http://{voter.peer_address},m2=http://{learner.peer_address}",
+            "initial-cluster-state": "existing",
+        }
+        learner.start()
+        yield [learner.address, voter.address]
+
+
+@pytest.fixture(autouse=True)
+def learner_first(monkeypatch):
+    monkeypatch.setattr("random.choice", lambda items: items[0])
+    monkeypatch.setattr("random.shuffle", lambda items: None)
+
+
+@pytest.fixture
+def voter(endpoints):
+    with Client(endpoints[1], timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def db(endpoints):
+    with Client(endpoints, timeout=30) as client:
+        yield client
+
+
+def test_login(endpoints, voter):
+    with Client(endpoints, user="u", password="p", timeout=30) as db:
+        assert db.put("k", "v").revision == voter.get("k").mod_revision
+
+
+@pytest.mark.parametrize("own_connections", [16, 0])
+def test_watch(db, voter, monkeypatch, own_connections):
+    monkeypatch.setattr("kvorum.client.watch_lines.MOST", own_connections)
+    revision = voter.put("k", "v").revision
+    with db.watch("k", after=revision - 1) as watch:
+        assert watch.next(30).revision == revision
+
+
+def test_single_renewal(db, voter):
+    assert db.keep_alive_once(voter.grant_lease(60)).TTL == 60
+
+
+def test_snapshot(db, tmp_path):
+    db.snapshot(tmp_path / "backup")
+    assert (tmp_path / "backup").stat().st_size
+
+
+def test_leasing(db, voter):
+    with db.leasing("owners/") as leasing:
+        assert leasing.put("leased", "v").revision == voter.get("leased").mod_revision
+
+
+def test_background_renewal_after_a_failover_to_the_learner(endpoints):
+    async def main():
+        async with AsyncClient(endpoints, timeout=30) as db, db.lease(4) as lease:
+            db._core.avoid(endpoints[1])
+            granted_until = lease.ends_at
+            while lease.alive and lease.ends_at == granted_until:
+                await asyncio.sleep(0.01)
+            assert lease.alive
+
+    asyncio.run(main())
+
+
+def test_a_learner_that_is_the_only_endpoint_is_reported(endpoints):
+    with Client(endpoints[0], timeout=30) as db, pytest.raises(Refused, match="learner"):
+        db.watch("k", after=1).next(30)

@@ -1,0 +1,41 @@
+"""A watch without events requests progress, so that it can resume after a compaction."""
+
+import pytest
+
+from kvorum import Client, Timeout
+from kvorum.pb import rpc_pb2 as rpc
+from loadtest.launcher import wait_until
+from tests.servers import start_gateway
+
+
+@pytest.mark.parametrize("own_connections", [16, 0])
+def test_resuming_after_a_compaction(db, server, monkeypatch, own_connections):
+    monkeypatch.setattr("kvorum.client.watching.QUIET_S", 0.05)
+    monkeypatch.setattr("kvorum.client.watch_lines.MOST", own_connections)
+    with (
+        start_gateway([server.address]) as balancer,
+        Client(balancer.address, timeout=30) as client,
+        client.watch_replies(rpc.WatchCreateRequest(key=b"quiet"), progress=True) as watch,
+    ):
+        revision = max(db.put("other", "").revision for _ in range(3))
+
+        def caught_up():
+            with pytest.raises(Timeout):  # the caller does not see the responses to the watch's own requests
+                watch.next(0.01)
+            return watch.revision >= revision
+
+        wait_until(caught_up, "progress")
+        db.compact(revision)
+        balancer.kill()
+        balancer.start()
+        db.put("quiet", "v")
+        assert watch.next(30).events[0].kv.value == b"v"
+
+
+def test_progress_that_overtakes_an_event_does_not_drop_it(db):
+    """etcd before 3.5.8 may respond in this order."""
+    with db.watch_replies(rpc.WatchCreateRequest(key=b"k")) as watch:
+        revision = db.put("k", "v").revision
+        early = rpc.WatchResponse(header=rpc.ResponseHeader(revision=revision), watch_id=-1).SerializeToString()
+        watch._inner._call.pending.extendleft([early, early])
+        assert watch.next(10).events[0].kv.mod_revision == revision
