@@ -59,10 +59,10 @@ def identify(config: Config, outside: Outside, log: Logger) -> MemberIdentity:
             )
         identity = _first_identity(config, outside, log)
         if identity.founder:
-            _check_not_founded(identity, outside)
+            _check_not_founded(identity, outside, log)
         write_identity(config.data_dir, identity)
     elif identity.founder and not has_log:  # it ended before its log began, or the log was taken away
-        _check_not_founded(identity, outside)
+        _check_not_founded(identity, outside, log)
     return identity
 
 
@@ -98,8 +98,18 @@ def _first_identity(config: Config, outside: Outside, log: Logger) -> MemberIden
     return identity
 
 
-def _check_not_founded(identity: MemberIdentity, outside: Outside) -> None:
+def _check_not_founded(identity: MemberIdentity, outside: Outside, log: Logger) -> None:
     others = sorted(url for member in identity.members if member.id != identity.member_id for url in member.peer_urls)
     remote = outside.ask(others, FOUNDER)
-    if remote is not None:
-        first_start.check_not_founded(identity, remote)
+    if remote is None:
+        return
+    first_start.check_not_founded(identity, remote)
+    if remote.cluster_id != identity.cluster_id:
+        log.warn(
+            "a peer belongs to another cluster; waiting for members of this one",
+            local_cluster_id=f"{identity.cluster_id:x}",
+            remote_cluster_id=f"{remote.cluster_id:x}",
+        )
+        for url in others:  # that peer cannot know whether this member has started before, but another one may
+            if (remote := outside.ask([url], FOUNDER)) is not None:
+                first_start.check_not_founded(identity, remote)

@@ -69,16 +69,13 @@ def founder(name: str, cluster: Members, cluster_token: str) -> MemberIdentity:
 
 
 def check_not_founded(identity: MemberIdentity, remote: RemoteCluster) -> None:
-    """The cluster that a founder is about to found must not be there already, with it or without it (S39, CL-7, CL-18).
+    """The cluster that a founder is about to found must not have seen this member start before (S39, CL-18).
 
     A member that lost its data must be removed and added anew: what it promised before is gone with the data.
     """
     own = remote.member(identity.member_id)
     if own is not None and own.client_urls:
         raise StartFailed(f"member {identity.member_id:x} has already been bootstrapped")
-    if remote.cluster_id != identity.cluster_id:
-        pair = f"{identity.cluster_id:x} != {remote.cluster_id:x}"
-        raise StartFailed(f"conflicting cluster ID to the target cluster ({pair}). Exiting.")
 
 
 def joined(

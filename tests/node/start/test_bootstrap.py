@@ -103,11 +103,14 @@ class TestFounding:
         assert place.stored is None
 
     def test_another_cluster_on_the_others_urls(self, place: Place) -> None:
-        """CL-7."""
         place.remote = remote("b", cluster_id=1)
-        expected = f"conflicting cluster ID to the target cluster ({FOUNDED.cluster_id:x} != 1). Exiting."
-        assert place.refusal(*NEW) == expected
-        assert place.stored is None
+        assert place.start(*NEW) == place.stored == FOUNDED
+        assert [line["remote-cluster-id"] for line in place.lines] == ["1"]
+
+    def test_another_cluster_does_not_hide_that_the_member_has_lost_its_data(self, place: Place) -> None:
+        responses = iter([remote(cluster_id=1), remote(cluster_id=1), remote("a")])
+        place._ask = lambda _urls, _patience: next(responses)
+        assert "has already been bootstrapped" in place.refusal(*NEW)
 
     def test_one_that_ended_before_its_log_began_founds_still(self, place: Place) -> None:
         """Of the flags nothing counts any more; the others are asked once again."""

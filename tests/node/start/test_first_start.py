@@ -120,15 +120,10 @@ class TestFounder:
             check_not_founded(identity, remote)
         assert str(raised.value) == f"member {identity.member_id:x} has already been bootstrapped"
 
-    def test_another_cluster_at_the_same_place(self) -> None:
-        """CL-7."""
+    def test_another_cluster_at_the_same_place_is_no_obstacle(self) -> None:
         identity = founder("a", {"a": parse_urls("http://a:1"), "b": parse_urls("http://b:1")}, "t")
         remote = RemoteCluster(0xC6AB534D07E8FCC4, (RemoteMember(7, "b", ("http://b:1",), (), False),))
-        with pytest.raises(StartFailed) as raised:
-            check_not_founded(identity, remote)
-        assert str(raised.value) == (
-            f"conflicting cluster ID to the target cluster ({identity.cluster_id:x} != c6ab534d07e8fcc4). Exiting."
-        )
+        assert check_not_founded(identity, remote) is None
 
 
 A = RemoteMember(0xA, "first", ("http://a:1",), ("http://c:1",), False)
