@@ -176,6 +176,8 @@ def run(root: Command, arguments: Sequence[str]) -> int:
     place = _first_argument((root,), arguments)
     if place is not None and arguments[place] == "help":
         arguments = [*arguments[:place], *arguments[place + 1 :], "--help"]
+    elif place is None and "--version" in arguments and _named(root, "version"):
+        arguments = ["version"]
     try:
         made = call(root, arguments)
         if not made.command.run:

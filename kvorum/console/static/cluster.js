@@ -112,7 +112,7 @@ export async function open(main, signal) {
       {},
       h("th", { scope: "row" }, h("span", { className: `dot dot-${cluster.members.indexOf(member) % 8}` }), member.name || "(not started)", member.id === cluster.self && h("small", {}, " this one"), h("small", { className: "id" }, member.id), h("small", { className: "id" }, member.client_urls.join(" "))),
       h("td", {}, state, member.error && h("small", { className: "id" }, member.error)),
-      h("td", {}, member.version ?? ""),
+      h("td", {}, member.release ? `${member.release} (API ${member.version})` : member.version ? `API ${member.version}` : ""),
       h("td", { className: "number" }, trip === undefined ? "" : `${trip.toFixed(1)} ms`),
       h("td", { className: "number" }, member.applied === undefined ? "" : count(member.applied), member.committed > member.applied && h("small", { className: "id" }, `${count(member.committed - member.applied)} behind`)),
       h("td", { className: "number" }, member.db_in_use === undefined ? "" : size(member.db_in_use), member.quota > 0 && h("meter", { min: 0, max: 1, low: 0.8, high: 0.95, optimum: 0, value: full, "aria-label": `${Math.round(full * 100)} % of the quota`, title: `${Math.round(full * 100)} % of ${size(member.quota)}` }), member.db_size > 0 && h("small", { className: "id" }, `${size(member.db_size)} on disk`)),

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 import orjson
 
-from kvorum import API_VERSION
+from kvorum import API_VERSION, __version__
 from kvorum.errors import Code
 from kvorum.node.front.console.history import KEPT, History, round_trips_ms
 from kvorum.node.links.frames import Process
@@ -56,6 +56,7 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
         "id": f"{member_id:x}",
         "name": name,
         "version": API_VERSION,
+        "release": __version__,
         "leader": f"{raft['leader']:x}" if raft["leader"] else "",
         "term": raft["term"],
         "committed": raft["committed"],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, Protocol
 
+from kvorum import __version__
 from kvorum.errors import CODE_NAMES
 from kvorum.json.routes import METHODS
 from kvorum.node.links.frames import Process
@@ -88,6 +89,7 @@ def member_figures(*, member_id: int, api_version: str, cluster_version: str | N
     """The figures that are one for the whole member; `cluster_version` is MAJOR.MINOR, or None when not yet known."""
     return {
         "etcd_server_id": [[[f"{member_id:x}"], 1]],
+        "kvorum_version": [[[__version__], 1]],
         "etcd_server_version": [[[api_version], 1]],
         "etcd_cluster_version": [[[cluster_version], 1]] if cluster_version else [],
     }

@@ -184,6 +184,7 @@ OWN: Final = {
     "grpc_server_handling_seconds",
     "kvorum_process_up",
     "kvorum_store_failing",
+    "kvorum_version",
     "process_cpu_seconds_total",
     "process_max_fds",
     "process_open_fds",
