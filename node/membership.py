@@ -42,6 +42,8 @@ class Membership:
         self.cluster_version = ""
         self.downgrade_target = ""
         """The version that the members are being taken down to; empty when no downgrade is under way."""
+        self.store_format = 0
+        """The store format that every member must support; 0 if unknown. The database persists it."""
         self.changes = 0
         for key, value in rows:
             member_id = int.from_bytes(key[len(TABLE) : ID_END], "big")
@@ -60,13 +62,17 @@ class Membership:
         restored = cls()
         restored._members = {member.ID: member for member in state.members}
         restored._removed = set(state.removed)
-        restored.cluster_version = state.cluster_version
+        restored._learn_versions(state)
         return restored
 
     def state(self) -> MembershipState:
         """All of it, in one form whatever the history was."""
         return MembershipState(
-            members=self.members(), removed=sorted(self._removed), cluster_version=self.cluster_version
+            members=self.members(),
+            removed=sorted(self._removed),
+            cluster_version=self.cluster_version,
+            versions=[Publish(member_id=member, version=version) for member, version in sorted(self._versions.items())],
+            store_format=self.store_format,
         )
 
     def conf_state(self) -> ConfState:
@@ -116,7 +122,7 @@ class Membership:
     def learn(self, state: MembershipState) -> None:
         """What members published of themselves (names, client URLs), and the cluster's version, from one who executes
         that too."""
-        self.cluster_version = state.cluster_version
+        self._learn_versions(state)
         for other in state.members:
             member = self._members.get(other.ID)
             if member is not None:
@@ -124,6 +130,21 @@ class Membership:
                 learnt.name = other.name
                 learnt.clientURLs[:] = other.clientURLs
                 self._members[other.ID] = learnt
+
+    def _learn_versions(self, state: MembershipState) -> None:
+        self.cluster_version = state.cluster_version
+        self.store_format = state.store_format
+        self._versions = {published.member_id: published.version for published in state.versions}
+
+    def version_of(self, member_id: int) -> str:
+        """The version that a member published last; empty if it has never started."""
+        return self._versions.get(member_id, "")
+
+    def note_store_format(self, store_format: int) -> None:
+        """Counts a new store format as a change, so that the other processes learn of it."""
+        if store_format != self.store_format:
+            self.store_format = store_format
+            self.changes += 1
 
     def set_cluster_version(self, body: bytes) -> list[Row]:
         """The members agreed on the API level of the cluster."""

@@ -155,6 +155,7 @@ class Machine:
         self.store = store
         self.lessor = lessor
         self.membership = membership
+        membership.store_format = store.database.format
         self.alarms = alarms
         self.users = users
         self._rights = users.rights
@@ -378,6 +379,7 @@ class Machine:
         was_enabled = self.users.enabled
         self._add_rows(self.users.execute(request.FromString(body)))
         self.store.database.need_format(USERS_FORMAT)
+        self.membership.note_store_format(self.store.database.format)
         if self.users.enabled != was_enabled:
             told = REPLY.pack(USERS_SEQUENCE, 1, MORE) + bytes((self.users.enabled,))
             for front in self._fronts:  # before the reply to this, and whatever follows it

@@ -125,7 +125,7 @@ CLUSTERING: Final = (
     Flag("strict-reconfig-check", B, "true", YES, "Refuse membership changes that would lose the quorum."),
     Flag("pre-vote", B, "true", YES, "Ask for votes on trial before an election, so that a rejoin disturbs nobody."),
     Flag("max-learners", INT, "1", YES, "Learners that the cluster may have at a time."),
-    Flag("snapshot-catchup-entries", U, "5000", YES, "Entries kept behind a snapshot for slow followers."),
+    Flag("snapshot-catchup-entries", U, "5000", YES, "WAL entries retained for slow followers, if they fit."),
     Flag("discovery-endpoints", LIST, "", YES, "Endpoints of another cluster, at which the members of this one meet."),
     Flag("discovery-token", S, "", YES, "Names this cluster there, and takes the place of --initial-cluster-token."),
     Flag("discovery-dial-timeout", D, "2s", YES, "Discovery: time to connect."),

@@ -1,4 +1,4 @@
-"""What the first front of a member has logged at every start: who the member is.
+"""What the first front of a member has logged at every start: who the member is, and its capabilities.
 
 Until that is in the log, the store has caught up and the cluster has a version, the member takes no clients.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from kvorum.node.capabilities import published_version
 from kvorum.node.front.calls import Sink
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
@@ -69,7 +70,10 @@ class Announcement:
             return
         if self._own is not None and not self._published and not self._publishing:
             self._publishing = True
-            self._calls.propose(Answered(self._on_publish), 0, Op.PUBLISH, self._own.SerializeToString())
+            request = Publish()
+            request.CopyFrom(self._own)
+            request.version = published_version(request.version)
+            self._calls.propose(Answered(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
         member = self._member
         if self._published and member.cluster_version and member.leader:
             self._ready = True

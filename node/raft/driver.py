@@ -19,6 +19,7 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.raft import changes
+from kvorum.node.raft.capability_gate import CapabilityGate
 from kvorum.node.raft.core import (
     APPEND_THREAD,
     NOBODY,
@@ -150,7 +151,10 @@ class Driver:
             logger,
             ask=self._members.ask,
             executed=lambda: self._delivery.executed,
-            on_executed=self._stalls.on_executed,
+            on_executed=self._on_executed,
+        )
+        self._gate = CapabilityGate(
+            member_id, transport.connected_since, self._forwards.ask_how_far, self._forwards.reject, now, logger
         )
         self._proposer = Proposer(self._writer, self._delivery, transport, now, logger, self._forwards.refuse)
         self._retention = Retention(
@@ -203,6 +207,7 @@ class Driver:
                 self._retention.on_flushed(*FLUSHED.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.MEMBERS:
                 self.membership.learn(MembershipState.FromString(frame.data[HEADER_BYTES:]))
+                self._update_gate()
             elif kind == Kind.GRANT_RETURNED:
                 self._leadership.grant_returned()
             elif kind == Kind.CHECKPOINT:
@@ -246,7 +251,7 @@ class Driver:
                 self._forwards.replies(frame.data[HEADER_BYTES:])
         may_end = len(fresh) + done == len(frames) and self._leadership.granted
         is_done = True
-        if fresh:
+        if fresh := self._gate.admit(fresh):
             self._delivery.be_busy()
             is_done = self._proposer.propose(self._node, fresh, ahead=may_end)
         if not (is_done and may_end):  # else it would find nothing, and take as long as the rest
@@ -280,7 +285,7 @@ class Driver:
                 node.step(message)
             except (PeerNotFound, ProposalDropped) as error:
                 self._logger.debug("dropped a message", sender=f"{sender:x}", type=message.type.name, error=repr(error))
-        if proposed:
+        if proposed and (proposed := self._gate.admit(proposed)):
             self._proposer.propose(node, proposed)
         self._work()
 
@@ -329,6 +334,7 @@ class Driver:
         if self._advances and node.lead == NOBODY:
             self._advance(node)
         node.tick()
+        self._update_gate()
         if self._proposer.holds_any:
             self._proposer.propose(node, [])
         if node.leads:
@@ -339,6 +345,15 @@ class Driver:
         if self._members.is_over:
             self.on_removed()
         self._work()
+
+    def _on_executed(self, member: int, index: int) -> None:
+        self._stalls.on_executed(member, index)
+        self._gate.on_probe_response(member)
+
+    def _update_gate(self) -> None:
+        if admitted := self._gate.update(self.membership):
+            self._delivery.be_busy()
+            self._proposer.propose(self._node, admitted)
 
     # the core
 
@@ -362,6 +377,7 @@ class Driver:
         node = RawNode(core, self._retention.storage, hard_state, conf_state, self._random, self._say)
         self._node = node
         self._delivery.start(index)
+        self._update_gate()
         self._writer.waits_inline = node.is_singleton()
         self._work()
         if node.is_singleton():

@@ -10,7 +10,7 @@ from kvorum.errors import Status
 from kvorum.log import Logger
 from kvorum.node.links.frames import FORWARD, Kind, Process
 from kvorum.node.links.link import Streams
-from kvorum.node.links.requests import REPLY, are_replies, batches
+from kvorum.node.links.requests import REPLY, Batch, are_replies, batches
 from kvorum.node.raft import changes
 from kvorum.node.raft.changes import Asked
 from kvorum.node.raft.core import NOBODY, RawNode
@@ -103,9 +103,15 @@ class Forwards:
 
     def refuse(self, process: int, first_sequence: int, count: int, status: Status) -> None:
         """Answers requests of one of this member's processes that were not logged."""
-        code, text = status
-        body = text.encode()
-        self.send(process, b"".join([REPLY.pack(first_sequence + i, len(body), code) + body for i in range(count)]))
+        self.send(process, _errors(first_sequence, count, status))
+
+    def reject(self, batch: Batch, status: Status) -> None:
+        """Fails the requests of a batch that was not logged, at the member where they began."""
+        if (batch.member, batch.incarnation, batch.origin) == (self._id, self._incarnation, Process.APPLY):
+            self.refuse(batch.origin, batch.first_sequence, batch.size, status)
+        else:
+            address = FORWARD.pack(batch.member, batch.incarnation, batch.origin)
+            self.replies(address + _errors(batch.first_sequence, batch.size, status))
 
     def send(self, process: int, replies: bytes) -> None:
         """Nothing bounds what other members answer a front; what it does not take is lost, and it ends the request."""
@@ -118,3 +124,8 @@ class Forwards:
         member, incarnation, front = FORWARD.unpack_from(payload)
         if (member, incarnation) == (self._id, self._incarnation) and front in self._fronts:
             self.send(front, payload[FORWARD.size :])
+
+
+def _errors(first_sequence: int, count: int, status: Status) -> bytes:
+    body = status.message.encode()
+    return b"".join([REPLY.pack(first_sequence + i, len(body), status.code) + body for i in range(count)])

@@ -148,6 +148,7 @@ class RaftProcess:
             members=lambda: self.driver.membership.members(),
             cluster_version=lambda: self.driver.membership.cluster_version,
             logger=logger,
+            store_format=lambda: self.driver.membership.store_format,
             ask_hash=self._hash_asks.ask,
             routes=self._receiver.routes,
             send_snapshot=self._sending.send,

@@ -8,11 +8,14 @@ from typing import Final, NamedTuple
 import orjson
 
 from kvorum import API_VERSION
+from kvorum.node.capabilities import THIS_RELEASE
 from kvorum.urls import parse_urls
 
 CLUSTER_ID_HEADER: Final = "X-Etcd-Cluster-ID"
 MAKE_HEADER: Final = "X-Kvorum-Version"
 """On the answer to /members of kvorum, of no other make: members of different makes cannot form one cluster."""
+REQUIRES_HEADER: Final = "X-Kvorum-Requires"
+"""On the response to /members: the capabilities that the cluster's store requires, separated by spaces."""
 
 
 class RemoteMember(NamedTuple):
@@ -73,13 +76,16 @@ def read_members(body: bytes) -> tuple[RemoteMember, ...]:
     return tuple(sorted(members))
 
 
-def incompatibility(make: str | None, versions: bytes) -> str:
-    """Why no member of this release can join a cluster: `make` is its MAKE_HEADER, `versions` its page /version.
+def incompatibility(make: str | None, versions: bytes, required: str = "") -> str:
+    """Why no member of this release can join a cluster: `make` is its MAKE_HEADER, `versions` its page /version,
+    `required` its REQUIRES_HEADER.
 
     Raises ValueError for a page that is none.
     """
     if make is None:
         return "its members are not kvorum's"
+    if missing := set(required.split()) - THIS_RELEASE.capabilities:
+        return f"it requires capabilities that release {THIS_RELEASE.version} lacks: {', '.join(sorted(missing))}"
     try:
         text = orjson.loads(versions)["etcdcluster"]
         theirs = tuple(map(int, text.split(".")[:2])) if text != "not_decided" else (0, 0)

@@ -17,6 +17,7 @@ from kvorum.node.corruption import PeerHash, pack_question, read_answer
 from kvorum.node.start.remote_cluster import (
     CLUSTER_ID_HEADER,
     MAKE_HEADER,
+    REQUIRES_HEADER,
     RemoteCluster,
     incompatibility,
     read_cluster_id,
@@ -70,7 +71,8 @@ def _ask_one(connection: "_Connection", timeout_s: float) -> RemoteCluster:
         cluster_id = read_cluster_id(headers.get(CLUSTER_ID_HEADER, ""))
         members = read_members(page)
         _, versions = connection.get("/version")
-        return RemoteCluster(cluster_id, members, incompatibility(headers.get(MAKE_HEADER), versions))
+        reason = incompatibility(headers.get(MAKE_HEADER), versions, headers.get(REQUIRES_HEADER, ""))
+        return RemoteCluster(cluster_id, members, reason)
 
 
 @contextlib.contextmanager

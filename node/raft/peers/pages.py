@@ -10,8 +10,9 @@ import orjson
 from kvorum import API_VERSION, __version__
 from kvorum.clean_paths import redirect
 from kvorum.errors import Status
+from kvorum.node.capabilities import required_by
 from kvorum.node.corruption import Finding, PeerHash, pack_answer, pack_refusal, read_question
-from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER
+from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.wire.exchange import JSON, Exchange, Request
 
@@ -32,6 +33,7 @@ class PeerPages:
         members: Callable[[], Sequence[Member]],
         cluster_version: Callable[[], str],
         ask_hash: AskHash | None = None,
+        store_format: Callable[[], int] = lambda: 0,
     ) -> None:
         """`members` gives all members of the cluster as known here, `cluster_version` MAJOR.MINOR.PATCH, or "" when it
         is not known yet."""
@@ -40,6 +42,7 @@ class PeerPages:
             (MAKE_HEADER.encode(), __version__.encode()),
         )
         self._members = members
+        self._store_format = store_format
         self._cluster_version = cluster_version
         self._pages = {"/version": self._version, "/members": self._members_page}
         if ask_hash is not None:
@@ -63,7 +66,9 @@ class PeerPages:
 
     def _members_page(self, request: Request) -> None:
         body = orjson.dumps([as_json(member) for member in self._members()], option=orjson.OPT_APPEND_NEWLINE)
-        request.respond(200, (JSON, *self._cluster), body)
+        headers = (JSON, *self._cluster)
+        required = " ".join(sorted(required_by(self._store_format()))).encode()
+        request.respond(200, (*headers, (REQUIRES_HEADER.encode(), required)) if required else headers, body)
 
     def _hash_page(self, request: Request) -> None:
         """The hash of this member's data at the revision that is asked for (H13)."""

@@ -68,9 +68,10 @@ class PeerTransport:
         routes: Mapping[str, StreamOpen] | None = None,
         send_snapshot: SendSnapshot | None = None,
         figures: Sequence[Callable[[], Figures]] = (),
+        store_format: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`listeners` are bound sockets, which are this object's from now on. `members`, `cluster_version` and
-        `ask_hash` are for the pages of the peer port. `routes` are further streaming methods of the server,
+        """`listeners` are bound sockets, which are this object's from now on. `members`, `cluster_version`,
+        `store_format` and `ask_hash` are for the peer port's HTTP endpoints. `routes` are further streaming methods,
         `send_snapshot` does what `Transport.send_snapshot` says, `figures` are published beside those of the
         connections. Without `tls` no URL of a member can be https or unixs."""
         self.identity = identity
@@ -87,7 +88,7 @@ class PeerTransport:
         self._guests: set[int] = set()  # of these: not known as members (yet), but they have streams open here
         self._members = members
         self._incoming = Incoming(self)
-        self._pages = PeerPages(identity.cluster_id, members, cluster_version, ask_hash)
+        self._pages = PeerPages(identity.cluster_id, members, cluster_version, ask_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
         self._servers: list[tuple[asyncio.Server | TlsListener, Server]] = []
         self._handlers: TransportHandlers | None = None
@@ -199,7 +200,10 @@ class PeerTransport:
         for further in self._further_figures:
             figures |= further()
         return figures | {
-            "etcd_network_known_peers": [[[me, name], 1] for name, _ in peers],
+            "etcd_network_known_peers": [
+                [[me, f"{member:x}"], int(member not in self.removed)]
+                for member in sorted({self.identity.member_id, *self._peers, *self.removed})
+            ],
             "etcd_network_active_peers": [[[me, name], int(peer.state is PeerState.CONNECTED)] for name, peer in peers],
             "etcd_network_disconnected_peers_total": [[[me, name], peer.losses] for name, peer in peers],
             "etcd_network_peer_sent_bytes_total": [[[name], peer.sent_bytes] for name, peer in peers],

@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum import errors
+from kvorum.node.capabilities import published_version
 from kvorum.node.front.announcement import Announcement
 from kvorum.node.front.calls import Sink
 from kvorum.node.front.member import Limits, Member
@@ -25,7 +26,9 @@ class Proposals:
     def take(self) -> Sink:
         ((sink, op, body),) = self.made
         self.made.clear()
-        assert (op, Publish.FromString(body)) == (Op.PUBLISH, OWN)
+        expected = Publish.FromString(OWN.SerializeToString())
+        expected.version = published_version(OWN.version)
+        assert (op, Publish.FromString(body)) == (Op.PUBLISH, expected)
         return sink
 
 

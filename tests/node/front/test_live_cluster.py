@@ -186,7 +186,7 @@ def test_HT16_figures_of_a_leader_and_of_followers(cluster: Cluster) -> None:
         assert moved("etcd_disk_backend_commit_duration_seconds_count") >= 1, "some of them together"
         for name in ("is_learner", "proposals_pending", "proposals_failed_total", "snapshot_apply_in_progress_total"):
             assert new.of(f"etcd_server_{name}") == 0, name
-        assert new.by("etcd_network_known_peers", "Remote") == dict.fromkeys(others, 1), "each by its id"
+        assert new.by("etcd_network_known_peers", "Remote") == dict.fromkeys([me, *others], 1), "each by its id"
         assert {dict(labels)["Local"] for name, labels in new.values if name == "etcd_network_known_peers"} == {me}
         assert new.by("etcd_network_active_peers", "Remote") == dict.fromkeys(others, 1)
         assert new.by("etcd_network_disconnected_peers_total", "Remote").keys() == others

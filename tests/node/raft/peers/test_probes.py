@@ -89,7 +89,7 @@ def test_the_figures_of_each_member() -> None:
         await until(lambda: bool(two.heard.forwards) and bool(one.heard.messages) and len(two.heard.messages) == 2)
         figures = one.transport.figures()
         assert figures.keys() <= SERIES.keys()
-        assert figures["etcd_network_known_peers"] == [[["a", "b"], 1], [["a", "c"], 1]]
+        assert figures["etcd_network_known_peers"] == [[["a", "a"], 1], [["a", "b"], 1], [["a", "c"], 1]]
         assert figures["etcd_network_active_peers"] == [[["a", "b"], 1], [["a", "c"], 1]]
         assert figures["etcd_network_disconnected_peers_total"] == [[["a", "b"], 0], [["a", "c"], 0]]
         assert figures["etcd_network_peer_sent_failures_total"] == [[["b"], 0], [["c"], 0]]

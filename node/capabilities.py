@@ -1,0 +1,62 @@
+"""Capabilities: the additions to the log and the store that a member of an earlier release cannot process.
+
+A feature that adds a log operation, a record flag or a store format adds a row to `CAPABILITIES`. Members publish the
+names, and `node/raft/capability_gate.py` keeps the feature out of the log until every member has it.
+
+They are published as build metadata of the API version: `3.7.0+kvorum-0.2.0.auth.downgrade`. Every release stores that
+string verbatim, whereas an earlier one would drop a new field. So all stores stay identical, a member knows what the
+others published before its own upgrade, and a member that is rolled back overwrites its claim.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from kvorum import __version__
+from kvorum.node.links.requests import AUTHENTICATED, Op
+
+
+class Capability(NamedTuple):
+    """A record requires the capability if it has one of `ops` or `record_flags`. Only such records may raise the store
+    to `store_format`. The name consists of letters and hyphens, and never changes."""
+
+    name: str
+    ops: frozenset[int]
+    record_flags: int = 0
+    store_format: int | None = None
+
+
+AUTH: Final = Capability("auth", frozenset(range(Op.AUTH_ENABLE, Op.AUTHENTICATE + 1)), AUTHENTICATED, store_format=2)
+DOWNGRADE: Final = Capability("downgrade", frozenset({Op.DOWNGRADE}))
+LEASE_CHECKPOINT: Final = Capability("lease-checkpoint", frozenset({Op.LEASE_CHECKPOINT}))
+
+CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT)
+
+
+class Release(NamedTuple):
+    """A member's release (MAJOR.MINOR.PATCH) and the names of its capabilities."""
+
+    version: str
+    capabilities: frozenset[str]
+
+
+THIS_RELEASE: Final = Release(__version__, frozenset(capability.name for capability in CAPABILITIES))
+
+_SEPARATOR: Final = "+kvorum-"
+
+
+def published_version(api_version: str, release: Release = THIS_RELEASE) -> str:
+    """The version string that a member of `release` publishes."""
+    return api_version + _SEPARATOR + ".".join([release.version, *sorted(release.capabilities)])
+
+
+def release_of(published: str) -> Release | None:
+    """The inverse of `published_version`; None for release 0.1.0, which publishes only its API version."""
+    _, separator, metadata = published.partition(_SEPARATOR)
+    parts = metadata.split(".")
+    return Release(".".join(parts[:3]), frozenset(parts[3:])) if separator else None
+
+
+def required_by(store_format: int) -> frozenset[str]:
+    """The capabilities without which a member cannot open a store of this format."""
+    return frozenset(one.name for one in CAPABILITIES if one.store_format and one.store_format <= store_format)
