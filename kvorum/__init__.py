@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from kvorum.client.faults import NotLeader as NotLeader
     from kvorum.client.faults import PermissionDenied as PermissionDenied
     from kvorum.client.faults import Refused as Refused
+    from kvorum.client.faults import RolledBack as RolledBack
     from kvorum.client.faults import Timeout as Timeout
     from kvorum.client.faults import Unavailable as Unavailable
     from kvorum.client.operations import Delete as Delete
@@ -58,7 +59,7 @@ _HOMES: Final = {
     "kvorum.client.faults": (
         *("AuthError", "Busy", "Closed", "Compacted", "Conflict", "EtcdError", "InvalidRequest", "LeaseNotFound"),
         *("LockError", "LockLost", "LockTimeout", "LoginFailed", "NoSpace", "NotLeader", "PermissionDenied", "Refused"),
-        *("Timeout", "Unavailable"),
+        *("RolledBack", "Timeout", "Unavailable"),
     ),
     "kvorum.client.operations": ("Delete", "Get", "Key", "Put", "Txn", "exists", "missing"),
     "kvorum.client.values": ("Change", "Event", "KeyValue", "Page"),
