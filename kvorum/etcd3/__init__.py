@@ -4,7 +4,9 @@ New code is better off with `kvorum.Client`; both work side by side, on the same
 so that programs which have moved and those which have not exclude each other.
 """
 
-from kvorum.etcd3.client import Endpoint, Etcd3Client, MultiEndpointEtcd3Client, client
+from kvorum.etcd3 import watch
+from kvorum.etcd3.client import Etcd3Client, MultiEndpointEtcd3Client, client
+from kvorum.etcd3.endpoints import Endpoint
 from kvorum.etcd3.exceptions import Etcd3Exception
 from kvorum.etcd3.leases import Lease
 from kvorum.etcd3.locks import Lock
@@ -23,4 +25,5 @@ __all__ = [
     "Transactions",
     "client",
     "etcdrpc",
+    "watch",
 ]

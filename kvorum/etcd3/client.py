@@ -13,16 +13,18 @@ from kvorum.client.api import Method, Q, R
 from kvorum.client.asking import DEFAULT_TIMEOUT_S
 from kvorum.client.blocking import Client
 from kvorum.client.blocking_watching import WatchReplies
-from kvorum.client.faults import Closed, EtcdError
+from kvorum.client.faults import Closed, EtcdError, InvalidRequest
 from kvorum.client.faults import Timeout as TimedOut
 from kvorum.client.settings import TLS, log
+from kvorum.errors import EMPTY_KEY
+from kvorum.etcd3.endpoints import Endpoint, GrpcOptions, tls_of
 from kvorum.etcd3.events import Event, WatchResponse, new_event
 from kvorum.etcd3.exceptions import WatchTimedOut, translated, translating
 from kvorum.etcd3.leases import Lease
 from kvorum.etcd3.locks import Lock
 from kvorum.etcd3.members import Member
 from kvorum.etcd3.transactions import BaseCompare, Operation, Transactions, Txn
-from kvorum.etcd3.utils import lease_to_id, prefix_range_end, to_bytes
+from kvorum.etcd3.utils import lease_to_id, prefix_range_end, response_to_event_iterator, to_bytes
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -72,22 +74,6 @@ class Alarm(NamedTuple):
     member_id: int
 
 
-class Endpoint(NamedTuple):
-    """Where a member listens. `creds`, `time_retry` and `opts` are taken and not needed: TLS is given to the client,
-    and failover has no fixed pause."""
-
-    host: str
-    port: int
-    secure: bool = False
-    creds: object = None
-    time_retry: float = 300.0
-    opts: object = None
-
-    @property
-    def netloc(self) -> str:
-        return f"{self.host}:{self.port}"
-
-
 class MultiEndpointEtcd3Client:
     """A client of several members; calls go on at another when one is lost."""
 
@@ -101,10 +87,12 @@ class MultiEndpointEtcd3Client:
         *,
         tls: TLS | None = None,
     ) -> None:
-        """`failover` is always on."""
-        scheme = "https" if tls is not None or any(one.secure for one in endpoints) else "http"
+        """`failover` is always on. `tls` overrides the endpoints' `creds`. With a user, the client logs in now."""
+        self.endpoints = {one.netloc: one for one in endpoints}
+        tls = tls or tls_of(list(self.endpoints.values()))
+        self.uses_secure_channel = tls is not None
         self.db = Client(
-            [f"{scheme}://{one.netloc}" for one in endpoints],
+            list(self.endpoints),
             tls=tls,
             user=user,
             password=password,
@@ -115,6 +103,17 @@ class MultiEndpointEtcd3Client:
         self.transactions = Transactions()
         self._watches: dict[int, WatchReplies] = {}
         self._watch_ids = itertools.count()
+        try:
+            self.db.log_in()
+        except EtcdError:
+            self.close()
+            with translating():
+                raise
+
+    @staticmethod
+    def get_secure_creds(ca_cert: str, cert_key: str | None = None, cert_cert: str | None = None) -> TLS:
+        """The `creds` of an `Endpoint`, from the paths of PEM files."""
+        return TLS(ca=ca_cert, certificate=cert_cert, key=cert_key)
 
     def close(self) -> None:
         """End all calls and connections."""
@@ -145,13 +144,12 @@ class MultiEndpointEtcd3Client:
             raise ValueError(f'unknown sort order: "{sort_order}"')
         if sort_target not in _TARGETS:
             raise ValueError('sort_target must be one of "key", "version", "create", "mod" or "value"')
-        given = {name: value for name, value in options.items() if value is not None}
         request = rpc.RangeRequest(
             key=to_bytes(key),
             range_end=to_bytes(range_end or b""),
             sort_order=_ORDERS[sort_order],
             sort_target=_TARGETS[sort_target],
-            **given,
+            **_fields(rpc.RangeRequest, options),
         )
         return self._call(api.RANGE, request)
 
@@ -162,7 +160,7 @@ class MultiEndpointEtcd3Client:
     def get(self, key: Text, **kwargs: Any) -> tuple[bytes, KVMetadata] | tuple[None, None]:
         """(value, metadata) of a key, or (None, None)."""
         reply = self.get_response(key, **kwargs)
-        return next(_pairs(reply), (None, None))
+        return (reply.kvs[-1].value, KVMetadata(reply.kvs[-1], reply.header)) if reply.kvs else (None, None)
 
     def get_prefix_response(self, key_prefix: Text, **kwargs: Any) -> rpc.RangeResponse:
         """The API's reply to `get_prefix`."""
@@ -173,17 +171,26 @@ class MultiEndpointEtcd3Client:
         """(value, metadata) of all keys with a prefix."""
         return _pairs(self.get_prefix_response(key_prefix, **kwargs))
 
-    def get_range_response(self, range_start: Text, range_end: Text, **kwargs: Any) -> rpc.RangeResponse:
+    def get_range_response(
+        self,
+        range_start: Text,
+        range_end: Text,
+        sort_order: str | None = None,
+        sort_target: str | None = "key",
+        **kwargs: Any,
+    ) -> rpc.RangeResponse:
         """The API's reply to `get_range`."""
-        return self._range(range_start, range_end, **kwargs)
+        return self._range(range_start, range_end, sort_order, sort_target, **kwargs)
 
     def get_range(self, range_start: Text, range_end: Text, **kwargs: Any) -> Iterator[tuple[bytes, KVMetadata]]:
         """(value, metadata) of the keys from `range_start` on and before `range_end`."""
         return _pairs(self.get_range_response(range_start, range_end, **kwargs))
 
-    def get_all_response(self, **kwargs: Any) -> rpc.RangeResponse:
+    def get_all_response(
+        self, sort_order: str | None = None, sort_target: str | None = "key", keys_only: bool = False, **kwargs: Any
+    ) -> rpc.RangeResponse:
         """The API's reply to `get_all`."""
-        return self._range(b"\0", b"\0", **kwargs)
+        return self._range(b"\0", b"\0", sort_order, sort_target, keys_only=keys_only, **kwargs)
 
     def get_all(self, **kwargs: Any) -> Iterator[tuple[bytes, KVMetadata]]:
         """(value, metadata) of all keys."""
@@ -216,9 +223,11 @@ class MultiEndpointEtcd3Client:
         return reply if return_response else reply.deleted >= 1
 
     def delete_prefix(self, prefix: Text) -> rpc.DeleteRangeResponse:
-        """Delete all keys with a prefix."""
+        """Delete all keys with a prefix. Raises InvalidRequest for an empty one."""
         first = to_bytes(prefix)
-        request = rpc.DeleteRangeRequest(key=first or b"\0", range_end=prefix_range_end(first))
+        if not first:
+            raise InvalidRequest(EMPTY_KEY.message, EMPTY_KEY.code)
+        request = rpc.DeleteRangeRequest(key=first, range_end=prefix_range_end(first))
         return self._call(api.DELETE_RANGE, request)
 
     def transaction(
@@ -244,7 +253,7 @@ class MultiEndpointEtcd3Client:
     # Watches.
 
     def _watch(self, key: Text, options: Mapping[str, Any]) -> WatchReplies:
-        given = {name: value for name, value in options.items() if value is not None}
+        given = _fields(rpc.WatchCreateRequest, options)
         if "range_end" in given:
             given["range_end"] = to_bytes(given["range_end"])
         request = rpc.WatchCreateRequest(key=to_bytes(key), **given)
@@ -253,9 +262,26 @@ class MultiEndpointEtcd3Client:
             replies.open()
         return replies
 
-    def add_watch_callback(self, key: Text, callback: Callable[[Any], object], **kwargs: Any) -> int:
+    def add_watch_callback(
+        self,
+        key: Text,
+        callback: Callable[[Any], object],
+        range_end: Text | None = None,
+        start_revision: int | None = None,
+        progress_notify: bool = False,
+        filters: Sequence[int] | None = None,
+        prev_kv: bool = False,
+        **kwargs: Any,
+    ) -> int:
         """Have `callback` called with each `WatchResponse`, or with the error that ends the watch, in a thread of its
         own. Gives what `cancel_watch` wants."""
+        kwargs.update(
+            range_end=range_end,
+            start_revision=start_revision,
+            progress_notify=progress_notify,
+            filters=filters,
+            prev_kv=prev_kv,
+        )
         replies = self._watch(key, kwargs)
         watch_id = next(self._watch_ids)
         self._watches[watch_id] = replies
@@ -305,7 +331,7 @@ class MultiEndpointEtcd3Client:
     def watch(self, key: Text, **kwargs: Any) -> tuple[Iterator[Event], Callable[[], None]]:
         """(the events, what ends them)."""
         responses, cancel = self.watch_response(key, **kwargs)
-        return (event for response in responses for event in response.events), cancel
+        return response_to_event_iterator(responses), cancel
 
     def watch_prefix_response(
         self, key_prefix: Text, **kwargs: Any
@@ -380,7 +406,7 @@ class MultiEndpointEtcd3Client:
     @property
     def members(self) -> Iterator[Member]:
         """All members."""
-        reply = self._call(api.MEMBER_LIST, rpc.MemberListRequest(linearizable=True))
+        reply = self._call(api.MEMBER_LIST, rpc.MemberListRequest())
         return (self._member(one) for one in reply.members)
 
     def _member(self, one: rpc.Member) -> Member:
@@ -401,7 +427,7 @@ class MultiEndpointEtcd3Client:
     def defragment(self) -> None:
         """Have a member give free space of its database back."""
         with translating():
-            self.db.defragment()
+            self.db.defragment(timeout=self.timeout)
 
     def hash(self) -> int:
         """The hash of a member's database."""
@@ -429,7 +455,7 @@ class MultiEndpointEtcd3Client:
     def snapshot(self, file_obj: IO[bytes]) -> None:
         """Copy a member's database into a file that is open."""
         with translating():
-            for reply in self.db.replies(api.SNAPSHOT, rpc.SnapshotRequest()):
+            for reply in self.db.replies(api.SNAPSHOT, rpc.SnapshotRequest(), timeout=self.timeout):
                 file_obj.write(reply.blob)
 
 
@@ -446,10 +472,9 @@ class Etcd3Client(MultiEndpointEtcd3Client):
         timeout: float | None = None,
         user: str | None = None,
         password: str | None = None,
-        grpc_options: object = None,
+        grpc_options: GrpcOptions = None,
     ) -> None:
-        """`grpc_options` are taken and not needed: there is no gRPC library underneath. Unlike before, `timeout` None
-        means the default of `kvorum.Client`, not for ever."""
+        """`grpc_options` are an `Endpoint`'s `opts`. `timeout` None means the default of `kvorum.Client`."""
         if (cert_cert is None) != (cert_key is None) or (cert_cert is not None and ca_cert is None):
             raise ValueError(
                 "to use a secure channel ca_cert is required by itself, "
@@ -457,8 +482,8 @@ class Etcd3Client(MultiEndpointEtcd3Client):
             )
         if (user is None) != (password is None):
             raise ValueError("if using authentication credentials both user and password must be specified.")
-        tls = TLS(ca=ca_cert, certificate=cert_cert, key=cert_key) if ca_cert is not None else None
-        super().__init__([Endpoint(host, port, tls is not None)], timeout, user, password, tls=tls)
+        creds = self.get_secure_creds(ca_cert, cert_key, cert_cert) if ca_cert is not None else None
+        super().__init__([Endpoint(host, port, creds is not None, creds, opts=grpc_options)], timeout, user, password)
 
 
 def client(
@@ -470,10 +495,18 @@ def client(
     timeout: float | None = None,
     user: str | None = None,
     password: str | None = None,
-    grpc_options: object = None,
+    grpc_options: GrpcOptions = None,
 ) -> Etcd3Client:
     """A client of one address."""
     return Etcd3Client(host, port, ca_cert, cert_key, cert_cert, timeout, user, password, grpc_options)
+
+
+def _fields(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that are set. Raises TypeError for one that is no field of the request."""
+    for name in options:
+        if name not in request.DESCRIPTOR.fields_by_name:
+            raise TypeError(f"unexpected keyword argument {name!r}")
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _pairs(reply: rpc.RangeResponse) -> Iterator[tuple[bytes, KVMetadata]]:

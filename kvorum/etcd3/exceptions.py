@@ -21,7 +21,11 @@ class InternalServerError(Etcd3Exception):
     """The server met a fault of its own."""
 
 
-class ConnectionFailedError(Etcd3Exception):
+class NoServerAvailableError(Etcd3Exception):
+    """All endpoints have failed. Failover is always on, so every ConnectionFailedError is one."""
+
+
+class ConnectionFailedError(NoServerAvailableError):
     """No server could be reached."""
 
     def __str__(self) -> str:

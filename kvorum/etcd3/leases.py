@@ -13,10 +13,11 @@ if TYPE_CHECKING:
 class Lease:
     """A lease: keys put with it are deleted when it ends. `refresh` gives it its whole time again."""
 
-    def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client) -> None:
+    def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client | None = None) -> None:
         self.id = lease_id
         self.ttl = ttl
-        self.etcd_client = etcd_client
+        if etcd_client is not None:  # without one it only names a lease, as `put` needs
+            self.etcd_client = etcd_client
 
     def _get_lease_info(self) -> rpc.LeaseTimeToLiveResponse:
         return self.etcd_client.get_lease_info(self.id)

@@ -5,10 +5,12 @@ from __future__ import annotations
 
 import time
 import uuid
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from kvorum.etcd3.exceptions import LockNotAcquired, WatchTimedOut
+from kvorum.client.faults import LeaseNotFound
+from kvorum.etcd3.exceptions import LockNotAcquired, RevisionCompactedError, WatchTimedOut
 from kvorum.etcd3.leases import Lease
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -21,12 +23,17 @@ ENTER_TIMEOUT_S = 10.0
 class Lock:
     """A lock that ends `ttl` seconds after it was acquired or refreshed."""
 
-    def __init__(self, name: str | bytes, ttl: int = 60, *, etcd_client: MultiEndpointEtcd3Client) -> None:
+    lock_prefix = "/locks/"
+
+    def __init__(self, name: str | bytes, ttl: int = 60, etcd_client: MultiEndpointEtcd3Client | None = None) -> None:
         self.name = name
         self.ttl = ttl
-        self.etcd_client = etcd_client
+        if etcd_client is not None:  # a subclass may provide it
+            self.etcd_client = etcd_client
         text = name.decode() if isinstance(name, bytes) else name
-        self.key = f"/locks/{text}"
+        self.key = self.lock_prefix + text
+        self.revision = 0
+        """The revision at which the holder acquired the lock, as of the last attempt."""
         self.lease: Lease | None = None
         self.uuid = uuid.uuid1().bytes
 
@@ -44,25 +51,27 @@ class Lock:
                 )
                 if taken:
                     self.lease = lease
+                    self.revision = responses[0].response_put.header.revision
                     return True
+                ((_, found),) = responses[0]
+                self.revision = found.mod_revision
                 left_s = None if give_up_at is None else give_up_at - time.monotonic()
                 if left_s is not None and left_s <= 0:
                     return False
-                ((_, found),) = responses[0]
-                lease.refresh()
-                try:
-                    wait_s = self.ttl / 3 if left_s is None else min(left_s, self.ttl / 3)
+                with suppress(WatchTimedOut, RevisionCompactedError):
                     client.watch_once_response(
                         self.key,
-                        timeout=wait_s,
+                        timeout=left_s,
                         start_revision=found.response_header.revision + 1,
                         filters=[rpc.WatchCreateRequest.NOPUT],
                     )
-                except WatchTimedOut:
-                    pass
+                # After the wait, so that the holder gets the whole TTL.
+                if lease.refresh()[0].TTL <= 0:
+                    lease = client.lease(self.ttl)
         finally:
             if self.lease is not lease:
-                lease.revoke()
+                with suppress(LeaseNotFound):
+                    lease.revoke()
 
     def release(self) -> bool:
         """Give it up; whether it was still held."""
@@ -72,7 +81,6 @@ class Lock:
             success=[client.transactions.delete(self.key)],
             failure=[],
         )
-        self.lease = None
         return released
 
     def refresh(self) -> list[rpc.LeaseKeepAliveResponse]:

@@ -18,13 +18,14 @@ class Member:
         name: str,
         peer_urls: Sequence[str],
         client_urls: Sequence[str],
-        etcd_client: MultiEndpointEtcd3Client,
+        etcd_client: MultiEndpointEtcd3Client | None = None,
     ) -> None:
         self.id = id
         self.name = name
         self.peer_urls = peer_urls
         self.client_urls = client_urls
-        self._etcd_client = etcd_client
+        if etcd_client is not None:
+            self._etcd_client = etcd_client
 
     def __str__(self) -> str:
         return f"Member {self.id}: peer urls: {self.peer_urls}, client urls: {self.client_urls}"

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from kvorum.etcd3.events import Event, WatchResponse
 from kvorum.ranges import end_of_prefix
 
 
@@ -18,8 +22,11 @@ def prefix_range_end(prefix: bytes) -> bytes:
 increment_last_byte = prefix_range_end
 
 
-def lease_to_id(lease: object) -> int:
-    """The number of a lease that is given as an object, a number or nothing."""
-    if lease is None:
-        return 0
-    return lease if isinstance(lease, int) else int(lease.id)  # type: ignore[attr-defined]
+def lease_to_id(lease: Any) -> int:
+    """The ID of a lease that is given as an object, a number, decimal text or None."""
+    return 0 if lease is None else int(getattr(lease, "id", lease))
+
+
+def response_to_event_iterator(response_iterator: Iterable[WatchResponse]) -> Iterator[Event]:
+    """The events of all responses."""
+    return (event for response in response_iterator for event in response.events)

@@ -3,12 +3,17 @@
 import io
 import threading
 
+import grpc
 import pytest
 
-from kvorum import etcd3
+from kvorum import InvalidRequest, LoginFailed, etcd3
 from kvorum.etcd3 import exceptions
 from kvorum.etcd3.events import DeleteEvent, PutEvent
+from loadtest.launcher import Kind
+from tests.kvorum.client.secure import secure_server
 from tests.kvorum.client.test_holding import until
+from tests.node.raft.peers.certificates import Authority
+from tests.servers import start_kvorum
 
 
 @pytest.fixture
@@ -143,3 +148,86 @@ def test_errors():
         lost.get("a")
     with pytest.raises(ValueError, match="cert_key"):
         etcd3.client(cert_cert="a")
+
+
+@pytest.mark.parametrize("empty", ["", b""])
+def test_an_empty_prefix_deletes_nothing(etcd, empty):
+    etcd.put("a", "x")
+    with pytest.raises(InvalidRequest, match="key is not provided"):
+        etcd.delete_prefix(empty)
+    assert etcd.get("a")[0] == b"x"
+
+
+def test_the_credentials_of_endpoints(tmp_path):
+    ca = Authority(tmp_path, "ca")
+    files = ca.certificate("both", ["member.test"])
+    options = [("grpc.ssl_target_name_override", "member.test")]
+    with secure_server(Kind.KVORUM, tmp_path, files, ca.file) as server:
+        host, port = server.address.split(":")
+        with pytest.raises(ValueError, match="get_secure_creds"):
+            etcd3.MultiEndpointEtcd3Client([etcd3.Endpoint(host, port, creds=grpc.ssl_channel_credentials())])
+        server.start()
+        creds = etcd3.MultiEndpointEtcd3Client.get_secure_creds(ca.file, files.key, files.certificate)
+        with etcd3.MultiEndpointEtcd3Client([etcd3.Endpoint(host, port, creds=creds, opts=options)], 15) as client:
+            client.put("a", "x")
+        with etcd3.client(host, port, ca.file, files.key, files.certificate, 15, grpc_options=options) as client:
+            assert client.get("a")[0] == b"x"
+
+
+def test_a_wrong_password_fails_the_constructor():
+    with start_kvorum() as server, etcd3.client(*server.address.split(":"), timeout=15) as client:
+        client.db.add_user("root", "right")
+        client.db.grant_role("root", "root")
+        client.db.enable_auth()
+        with pytest.raises(LoginFailed):
+            etcd3.client(*server.address.split(":"), timeout=15, user="root", password="wrong")
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_a_lock_gets_its_whole_ttl_after_the_wait(etcd, monkeypatch, expires):
+    holder, waiter = etcd.lock("x"), etcd.lock("x")
+    assert holder.acquire()
+    others = set(etcd.db.leases())
+    steps = []
+    refresh = etcd.refresh_lease
+
+    def wait(*_, **__):
+        steps.append("wait")
+        holder.release()
+        if expires:
+            etcd.revoke_lease(*set(etcd.db.leases()) - others)
+
+    monkeypatch.setattr(etcd, "watch_once_response", wait)
+    monkeypatch.setattr(etcd, "refresh_lease", lambda lease: steps.append("refresh") or refresh(lease))
+    assert waiter.acquire()
+    assert steps == ["wait", "refresh"]
+    assert waiter.lease.keys == [b"/locks/x"]
+
+
+def test_lock_attributes(etcd):
+    class Mine(etcd3.Lock):
+        lock_prefix = "/mine/"
+
+    with Mine("x", 60, etcd) as lock:
+        assert etcd.get("/mine/x")[1].mod_revision == lock.revision
+    assert lock.lease.keys == []
+
+
+def test_less_common_arguments(etcd):
+    lease = etcd.lease(600)
+    first = etcd.put("a", "1", lease=str(lease.id)).header.revision
+    etcd.put("b", "2", lease=etcd3.Lease(lease.id, 600))
+    assert sorted(lease.keys) == [b"a", b"b"]
+    assert etcd.get("a", range_end="c")[0] == b"2"
+    assert [kv.key for kv in etcd.get_range_response("a", "c", "descend", "mod").kvs] == [b"b", b"a"]
+    assert [(kv.key, kv.value) for kv in etcd.get_all_response("descend", "key", True).kvs] == [
+        (b"b", b""),
+        (b"a", b""),
+    ]
+    for method in (etcd.get, etcd.watch):
+        with pytest.raises(TypeError, match="unknown"):
+            method("a", unknown=None)
+    seen = []
+    etcd.add_watch_callback("a", seen.append, "c", first)
+    until(lambda: [event.key for event in etcd3.utils.response_to_event_iterator(seen)] == [b"a", b"b"])
+    assert isinstance(seen[0], etcd3.watch.WatchResponse)
