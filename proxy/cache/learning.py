@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum import methods as paths
-from kvorum.client.leasing.guards import NOT_DONE, lone_key
+from kvorum.client.leasing.guards import lone_key, was_rejected
 from kvorum.pb.election_pb2 import CampaignResponse, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -168,7 +168,7 @@ class Learner:
                 self.cache.saw_compaction(RangeRequest.FromString(request).revision + 1)
         elif code == errors.USER_EMPTY.code and text == errors.USER_EMPTY.message:
             self.cache.clear()  # users are on: what is kept is from before, and no more for all
-        elif code not in NOT_DONE and path in LESSONS and self.cache.listens:
+        elif not was_rejected(code, text) and path in LESSONS and self.cache.listens:
             loss = LOSSES.get(path)
             if loss is None:
                 self.cache.clear()

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.errors import Code
+from kvorum.errors import NO_SPACE, Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
     Compare,
@@ -31,7 +31,6 @@ NOT_DONE: Final = frozenset(
         *(Code.RESOURCE_EXHAUSTED, Code.FAILED_PRECONDITION, Code.OUT_OF_RANGE, Code.UNIMPLEMENTED),
     }
 )
-"""A write that ends with one of these has changed nothing; with another one it may have."""
 
 MAX_GUARDS: Final = 100
 """Keys that are guarded one by one. A member takes 128 comparisons; beyond this many their whole range is guarded."""
@@ -196,3 +195,8 @@ def unwrap(reply: TxnResponse) -> PutResponse | DeleteRangeResponse | TxnRespons
             inner = response.response_txn
     inner.header.CopyFrom(reply.header)
     return inner
+
+
+def was_rejected(code: int, text: str) -> bool:
+    """Whether a write that failed so has changed nothing. etcd applies some writes that get NO_SPACE."""
+    return code in NOT_DONE and text != NO_SPACE.message

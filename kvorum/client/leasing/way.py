@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.client.leasing import guards
-from kvorum.client.leasing.guards import NOT_DONE, REVOKE, LeasingKeys, Range, lone_key
+from kvorum.client.leasing.guards import REVOKE, LeasingKeys, Range, lone_key, was_rejected
 from kvorum.client.leasing.ownership import BLOCKED_S, Ownership, reply_of
 from kvorum.client.leasing.session import LeasingSession, LeasingUpstream
 from kvorum.client.replies import read_as
@@ -254,7 +254,7 @@ class _Write:
             ownership.end_range_write()
         if code:
             ownership.end_write(own)
-            if code not in NOT_DONE:
+            if not was_rejected(code, text):
                 self._lose(own)
             self._done(code, text, b"")
             return

@@ -190,6 +190,20 @@ def test_a_write_that_may_have_been_done_ends_ownership(world: World) -> None:
     assert put(world.proxies[1], b"k", b"2")
 
 
+def test_a_write_applied_despite_no_space_is_read_back(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, _ = world.proxies
+    assert get(one, b"k") is None
+
+    def apply_and_fail(path: str, message: bytes) -> bytes:
+        monkeypatch.undo()
+        one.cluster.execute(path, message)
+        raise errors.ApiError(errors.NO_SPACE)
+
+    monkeypatch.setattr(one.cluster, "execute", apply_and_fail)
+    assert one.now(PUT, PutRequest(key=b"k", value=b"1"))[0] == errors.NO_SPACE.code
+    assert get(one, b"k") is not None
+
+
 def test_reads_do_not_fail_with_the_acquisition(world: World) -> None:
     one, _ = world.proxies
     failing = iter((0.0,))  # the first call alone is lost
