@@ -8,6 +8,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Self, TextIO
 
+from kvorum.cli.terminal import supports_escapes
+
 PATIENCE_S: Final = 1.0
 REDRAW_S: Final = 0.1
 CELLS: Final = 30
@@ -29,7 +31,8 @@ class Progress:
         self._file = sys.stderr if file is None else file
         self._now = now
         self._began = now()
-        self._next_at = self._began + PATIENCE_S if self._file.isatty() else float("inf")
+        visible = supports_escapes(sys.stderr) if file is None else file.isatty()
+        self._next_at = self._began + PATIENCE_S if visible else float("inf")
         self._done = 0
         self._drawn = False
 

@@ -12,9 +12,14 @@ CYAN: Final = "36"
 BOLD: Final = "1"
 
 
+def supports_escapes(stream: TextIO) -> bool:
+    """Whether it is a terminal that interprets ANSI escape sequences."""
+    return stream.isatty() and os.environ.get("TERM", "") not in ("", "dumb")
+
+
 def has_colours(stream: TextIO) -> bool:
     """Whether it is a terminal whose user has nothing against colours."""
-    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    return supports_escapes(stream) and not os.environ.get("NO_COLOR")
 
 
 def painted(text: str, colour: str) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.tables import size
-from kvorum.cli.terminal import columns
+from kvorum.cli.terminal import columns, supports_escapes
 from kvorum.ctl.endpoints import confirm
 from kvorum.ctl.metrics import Sample, read_metrics, total
 from kvorum.ctl.session import Session
@@ -127,8 +127,8 @@ def top(call: Call) -> int:
     if interval_s <= 0 or call.given["count"] < 0:
         raise Failed("--interval must be above 0, and --count not below", EXIT_BAD_ARGUMENTS)
     session = Session(call)
-    live = sys.stdout.isatty()
-    rounds = call.given["count"] or (-1 if live else 1)
+    live = supports_escapes(sys.stdout)
+    rounds = call.given["count"] or (-1 if sys.stdout.isatty() else 1)
     found = session.ask(MemberListRequest()).members
     names = [(member.name, member.clientURLs[0]) for member in found if member.clientURLs]
     if not names:

@@ -26,6 +26,7 @@ def shown(server, *arguments, **variables):
     main, side = pty.openpty()
     try:
         variables = {**environment(), "TERM": "xterm", "COLUMNS": "80", **variables}
+        variables = {name: value for name, value in variables.items() if value is not None}
         command = [*OURS, f"--endpoints={server.address}", *arguments]
         subprocess.run(command, stdin=side, stdout=side, stderr=side, env=variables, check=False, timeout=30)
         return read(main).decode().replace("\r\n", "\n")
@@ -56,6 +57,15 @@ def test_colours(server):
     assert shown(server, "get", "a", NO_COLOR="1") == "a\n1\n"
     assert shown(server, "get", "a", "-w", "simple") == "a\n1\n"
     assert shown(server, "get").startswith("\x1b[31mError:\x1b[m get command needs")
+
+
+@pytest.mark.parametrize("term", [None, "dumb"])
+def test_no_escape_sequences_without_a_capable_terminal(server, term):
+    assert shown(server, "get", "a", TERM=term) == "a\n1\n"
+    assert shown(server, "get", TERM=term).startswith("Error: get command needs")
+    top = shown(server, "top", "--count=1", "--interval=10ms", TERM=term)
+    assert server.name in top
+    assert "\x1b" not in top
 
 
 def test_columns(server):
