@@ -8,6 +8,7 @@ A recipe is a generator without I/O. It yields what it wants and is sent the ans
 
 To give a recipe up, throw ApiError in place of an event, or of a Tell that nobody hears; it then asks for what tidies
 up after it and raises the error. A request is always answered, so that a recipe knows what it has written.
+A member makes the request that follows an error with its own permissions, so it may only delete the caller's key.
 """
 
 from __future__ import annotations
@@ -134,6 +135,15 @@ def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps
     place = Place(prefix, key, lease, revision, b"", True, False, reply.header)
     yield from _wait(place, SESSION_EXPIRED, prefix if write else prefix + b"write/")
     return place
+
+
+def until_lost(place: Place) -> Recipe:
+    """Returns once the holder's key has been deleted."""
+    while True:
+        reply = yield RangeRequest(key=place.key)
+        if not reply.kvs or reply.kvs[0].create_revision != place.revision:
+            return
+        yield NextEvent((WatchCreateRequest(key=place.key, start_revision=reply.header.revision + 1),))
 
 
 def unlock(key: bytes) -> Recipe:

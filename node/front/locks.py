@@ -20,6 +20,7 @@ from kvorum.node.front import kv, lease
 from kvorum.node.front.calls import Sink
 from kvorum.node.front.member import AnyHead, Caller, GuardedHandler, Handler, Member, admitted, guarded, identify
 from kvorum.node.front.watch.service import WatchService, WatchStream
+from kvorum.node.links.requests import OWN
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -148,14 +149,18 @@ class Run:
         except ApiError as ended:
             self._listener.ended(ended.status)
         else:
-            self._ask(want)
+            self._ask(want, is_cleanup=error is not None)
         finally:
             del error  # its traceback names this frame, and nobody collects cycles here
 
-    def _ask(self, want: Any) -> None:
+    def _ask(self, want: Any, is_cleanup: bool) -> None:
         if not isinstance(want, NextEvent):
             path, self._reply = REQUESTS[type(want)]
-            self._locks.handlers[path](self, 0, self._caller, want.SerializeToString())
+            caller = self._caller
+            if is_cleanup and self._locks.member.calls.with_users:
+                # The caller's token or permission may be what failed, and a key left behind would hold the lock.
+                caller = caller._replace(user=OWN)
+            self._locks.handlers[path](self, 0, caller, want.SerializeToString())
         elif self._given_up:
             self._next(None, ApiError(errors.CANCELED))
         else:
