@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client import recipes
@@ -87,6 +88,14 @@ class Held:
             self._give_back()
             raise
 
+    def watch_key(self) -> None:
+        """Wait until the holder's key is deleted, then set `lost`. Raises ApiError if the key cannot be watched."""
+        place = self._place
+        if place is not None:
+            with suppress(LockLost):  # the renewals noticed it first
+                carry_out(self._client, recipes.until_lost(place), self.lost)
+            self.lost.set()
+
     def release(self) -> None:
         """Give it up: the next one has it at once. Raises LockLost if it was lost before."""
         locked = self.locked
@@ -121,7 +130,7 @@ class Held:
             try:
                 ttl = self._client.keep_alive_once(lease, timeout=left_s).TTL
             except EtcdError:
-                pause_s = min(PAUSE_S, left_s)
+                pause_s = min(PAUSE_S, self._ends_at - time.monotonic())
                 continue
             if ttl <= 0:
                 break

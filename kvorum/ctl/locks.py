@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import sys
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, Call, Failed, reason
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.client.faults import EtcdError, LockLost
 from kvorum.ctl.holding import Held, leaders
 from kvorum.ctl.key_output import fields_range, simple_range
@@ -25,6 +22,8 @@ def lock(call: Call) -> int:
     if not arguments:
         raise Failed("lock takes a lock name argument and an optional command to execute", EXIT_BAD_ARGUMENTS)
     name, *program = arguments
+    if call.given["terminate-on-loss"] and not program:
+        raise Failed("--terminate-on-loss requires a program", EXIT_BAD_ARGUMENTS)
     session = Session(call, patient=True)
     return _hold(session, Held(session.client, raw(name), call.given["ttl"]), program, "session expired")
 
@@ -42,32 +41,17 @@ def _hold(session: Session, held: Held, program: list[str], lost: str) -> int:
             except Stopped:
                 if not held.locked:
                     raise Failed("context canceled") from None
-        code = _run(program, held) if program else 0
+        code = 0
+        if program:
+            from kvorum.ctl.lock_program import run
+
+            code = run(program, held, session.given["terminate-on-loss"])
         held.release()
         return code
     except LockLost:
         raise Failed(lost) from None
     except EtcdError as error:
         raise failed(error) from None
-
-
-def _run(program: list[str], held: Held) -> int:
-    """Run a program that knows what it is protected by; its exit code. The terminal sends it an interrupt by itself,
-    and a SIGTERM is passed on."""
-    import subprocess
-
-    told = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.header.revision)}
-    signal.signal(signal.SIGINT, lambda *_: None)
-    try:
-        child = subprocess.Popen(program, stdin=subprocess.DEVNULL, env={**os.environ, **told})
-    except OSError as error:
-        sys.stderr.write(f"Error: {reason(error)}\n")
-        return EXIT_FAILED
-    signal.signal(signal.SIGTERM, lambda *_: child.terminate())
-    code = child.wait()
-    if code:
-        sys.stderr.write(f"Error: {f'exit status {code}' if code > 0 else f'signal: {signal.strsignal(-code)}'}\n")
-    return code if code >= 0 else EXIT_FAILED
 
 
 def _show(session: Session, key: bytes, revision: int = 0) -> None:

@@ -4,6 +4,8 @@ import sys
 
 import pytest
 
+from kvorum import Client
+from loadtest.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_reference
@@ -105,3 +107,28 @@ def test_leaders(server):
 def test_what_is_refused(server, line):
     ours, theirs = (run(program, server, line) for program in (OURS, THEIRS))
     assert (ours.status, ours.error) == (theirs.status, theirs.error)
+
+
+def test_losing_the_lock_is_reported_while_the_program_runs(server, tmp_path):
+    script = f"echo $ETCD_LOCK_KEY; until [ -e {tmp_path}/end ]; do sleep 0.02; done; echo finished"
+    with (
+        Client(server.address, timeout=30) as db,
+        Running(server, "lock", "--ttl=600", "warned", "--", "sh", "-c", script, program=OURS) as holder,
+    ):
+        try:
+            db.revoke_lease(db.get(holder.wait_lines(1).strip()).lease)
+            wait_until(lambda: "the lock was lost" in holder.errors, "the warning")
+        finally:
+            (tmp_path / "end").touch()
+        assert holder.ended() == 1
+        assert holder.wait_lines(2).endswith("finished\n")
+
+
+@pytest.mark.parametrize(("setup", "outcome"), [(":", "Terminated"), ("trap '' TERM", "Killed")])
+def test_terminate_on_loss(server, setup, outcome):
+    script = f"{setup}; echo $ETCD_LOCK_KEY; exec sleep 60"
+    with Running(server, "lock", "--terminate-on-loss", "ended", "--", "sh", "-c", script, program=OURS) as holder:
+        run(THEIRS, server, f"del {holder.wait_lines(1)}")
+        assert holder.ended() == 1
+    assert "the lock was lost; terminating the program" in holder.errors
+    assert f"signal: {outcome}" in holder.errors
