@@ -90,7 +90,7 @@ class AsyncWatchReplies:
         self.next_revision = request.start_revision
         """Whoever takes events by `step` moves it on, and drops those before it: a lagging member of some releases
         sends what was not asked for."""
-        self._seen = seen
+        self.seen = seen
         self._first_revision = request.start_revision
         self._reached = 0
         """The revision of the last progress notification since the last event."""
@@ -212,7 +212,7 @@ class AsyncWatchReplies:
     @property
     def _highest_seen(self) -> int:
         """The highest revision that the cluster is known to have reached. A start revision may be in the future."""
-        return max(self._seen, self.revision) if self.next_revision > self._first_revision else self._seen
+        return max(self.seen, self.revision) if self.next_revision > self._first_revision else self.seen
 
     async def _check_rollback(self) -> None:
         seen = self._highest_seen
@@ -303,7 +303,7 @@ class AsyncWatchReplies:
             except (Unavailable, Timeout, Busy):
                 self._leave()
                 if self._end is not None:
-                    raise
+                    raise self._end from None
             except BaseException:
                 self._leave()  # it may not have been asked for yet
                 raise
@@ -328,7 +328,7 @@ class AsyncWatchReplies:
         if created is not None:
             if created.header.revision < self._highest_seen:
                 await self._check_rollback()
-            self._seen = max(self._seen, created.header.revision)
+            self.seen = max(self.seen, created.header.revision)
 
     async def _read(self) -> rpc.WatchResponse | None:
         """What comes next; None when the stream has ended and is to be opened again."""
@@ -394,7 +394,7 @@ class AsyncWatchReplies:
         events that it covers, so it counts only when the next one follows with no event between them."""
         self._confirmed = max(self._confirmed, self._reached)
         self._reached = reply.header.revision
-        self._seen = max(self._seen, self._reached)
+        self.seen = max(self.seen, self._reached)
         self._pause_s = 0.0
         if reply.watch_id == _WHOLE_STREAM:
             if not self._requested:

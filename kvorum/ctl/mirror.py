@@ -16,12 +16,15 @@ from typing import Any, Final, NamedTuple
 
 from kvorum import AsyncClient, Compacted, EtcdError, LeaseNotFound, Timeout, Unavailable
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.quoting import quoted
+from kvorum.cli.terminal import supports_escapes
 from kvorum.client import api
+from kvorum.client.faults import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.leases_carried import PAUSE_S, Leases, for_each, patiently
 from kvorum.ctl.session import Session, access, connect, failed, raw
 from kvorum.ctl.settings import Tls, user_from
-from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 from kvorum.progress import Progress
 
 TXN_BYTES: Final = 1024 * 1024
@@ -36,6 +39,9 @@ TELL_S: Final = 30.0
 REDRAW_S: Final = 1.0
 """Between two looks at the bar while nothing changes."""
 
+NAMED_KEYS: Final = 20
+"""A failed comparison lists at most this many keys."""
+
 PLACES: Final = b"kvorumctl/mirror/"
 """Where mirrors keep how far they are. These keys are in the mirror alone, and never copied."""
 
@@ -48,6 +54,11 @@ class Names(NamedTuple):
 
     def __call__(self, key: bytes) -> bytes:
         return self.mirrored + key.removeprefix(self.prefix)
+
+    @property
+    def can_prune(self) -> bool:
+        """False if a prefix is copied to the destination's root, where its keys cannot be told from others."""
+        return bool(self.mirrored) or not self.prefix
 
 
 async def differences(
@@ -122,6 +133,7 @@ class How(NamedTuple):
     leases: bool
     once: bool
     check: bool
+    prune: bool = False
 
 
 class Mirror:
@@ -147,21 +159,35 @@ class Mirror:
         """Changes so far."""
         self.revision = max(0, how.revision - 1)
         """The mirror has all up to this one."""
+        self._copied_at: set[int] = set()
+        """The destination's revisions at which this run has copied keys."""
+        self._copying = False
+        self.mismatches: list[str] = []
+        """The first keys that `check` found to differ, each with the reason."""
 
     async def run(self) -> None:
         """Copy, then follow until it is cancelled."""
-        known = bool(self.revision) or (self._how.resume and await self._resumed())
-        while True:
-            if not known:
-                await self._copy(clean=False)
-            if self._how.once:
-                return
+        how = self._how
+        known = bool(self.revision) or (how.resume and await self._resumed())
+        if how.prune or not known:
+            await self._copy(clean=how.prune)
+        elif how.once:
+            await self._catch_up()
+        while not how.once:
             try:
                 await self._follow()
+            except RolledBack:
+                if not how.prune:
+                    raise self._source_is_behind() from None
+                self._warn("The source was rolled back: copying again")
             except Compacted:
                 self._warn("The source has forgotten what the mirror has missed: copying anew")
-                await self._copy(clean=True)
-                known = True
+            await self._copy(clean=True)
+
+    def _source_is_behind(self) -> Failed:
+        """The mirror may hold the only copy of the newer data, so it is not overwritten without --prune."""
+        text = f"the source is below revision {self.revision}, which the mirror has reached"
+        return Failed(f"{text}: if the source was restored, --prune rolls the mirror back too")
 
     async def _resumed(self) -> bool:
         """Take up the place that an earlier run has left."""
@@ -178,23 +204,65 @@ class Mirror:
 
     async def _source_cluster(self) -> str:
         if not self._cluster:
-            header = (await self._source.call(api.RANGE, RangeRequest(key=b"\0", count_only=True))).header
-            self._cluster = f"{header.cluster_id:x}"
+            self._cluster = f"{(await self._source_header()).cluster_id:x}"
         return self._cluster
 
-    async def _copy(self, clean: bool) -> None:
-        """Write what differs from the source as it is now. `clean`: also delete what is not there any more; what others
-        keep beside the mirror is left alone."""
-        how = self._how
-        if clean and how.names.prefix and not how.names.mirrored:
+    async def _source_header(self) -> ResponseHeader:
+        request = RangeRequest(key=self._how.names.prefix or b"\0", count_only=True)
+        return (await self._source.call(api.RANGE, request)).header
+
+    async def _catch_up(self) -> None:
+        """Write what has changed at the source since `self.revision`, deletions included."""
+        names = self._how.names
+        revision = (await self._source_header()).revision
+        if revision < self.revision:
+            raise self._source_is_behind()
+        now, before = (self._source.scan(prefix=names.prefix, revision=at) for at in (revision, self.revision))
+        try:
+            async for key, item in differences(now, before, Names(b"", b""), self._how.leases):
+                await self._add(names(key), item)
+        except Compacted:
+            self._warn("The source has compacted the changes that the mirror has missed: copying again")
+            await self._copy(clean=False)
+            return
+        if self._how.revision:
+            await self._write(revision)
+        else:  # an interrupted run may have written past the revision that it stored
+            await self._copy(clean=False, revision=revision)
+
+    async def _copy(self, clean: bool, revision: int = 0) -> None:
+        """Write what differs from the source at `revision` (0: the current one). `clean`: also delete the keys that the
+        source does not have. A compaction restarts the comparison, but what has been copied is not written again."""
+        if clean and not self._how.names.can_prune:
             raise Failed(
                 "keys that are gone cannot be told from others at the root of the mirror: empty it, begin anew"
             )
-        revision = (await self._source.range(start=b"\0", end=b"\0", limit=1, keys_only=True)).revision
-        async for name, item in self._differences("copying", revision):
-            if item is not None or clean:
-                await self._add(name, item)
+        self._copying = True
+        while True:
+            await self._write(0)
+            revision = revision or (await self._source_header()).revision
+            try:
+                if self._copied_at and not clean:
+                    await self._delete_outdated_copies(revision)
+                async for name, item in self._differences("copying", revision):
+                    if item is not None or clean:
+                        await self._add(name, item)
+                break
+            except Compacted:
+                self._warn("A compaction interrupted the copy: continuing at the current revision")
+                revision = 0
         await self._write(revision)
+        self._copying = False
+
+    async def _delete_outdated_copies(self, revision: int) -> None:
+        """Delete the keys that this run has copied and the source has deleted since. No watch will report them."""
+        names = self._how.names
+        source = self._source.scan(prefix=names.prefix, revision=revision, keys_only=True)
+        mirror = self._mirror.scan(prefix=names.mirrored, keys_only=True)
+        copies = (item async for item in mirror if item.mod_revision in self._copied_at)
+        async for name, item in differences(source, copies, names, leases=False):
+            if item is None:
+                await self._add(name, None)
 
     async def _differences(self, label: str, revision: int) -> AsyncIterator[tuple[bytes, KeyValue | None]]:
         names = self._how.names
@@ -222,8 +290,12 @@ class Mirror:
         queue = self._queue = asyncio.Queue(QUEUED_CHANGES)
 
         async def read() -> None:
-            async for change in self._source.mirror(self._how.names.prefix, revision=self.revision).changes():
-                await queue.put(change)
+            changes = self._source.watch(prefix=self._how.names.prefix, after=self.revision)
+            if self.revision >= self._how.revision:  # --rev may be in the future
+                changes.replies.seen = self.revision
+            async with changes:
+                async for change in changes:
+                    await queue.put(change)
 
         reading = asyncio.ensure_future(read())
         self._begin(self._following)
@@ -291,7 +363,9 @@ class Mirror:
             await _give_leases(ops, self._leases.carried)
         while ops:
             try:
-                await self._mirror.call(api.TXN, TxnRequest(success=ops))
+                reply = await self._mirror.call(api.TXN, TxnRequest(success=ops))
+                if self._copying and any(op.HasField("request_put") for op in ops):
+                    self._copied_at.add(reply.header.revision)
                 break
             except LeaseNotFound:
                 if self._leases is None:
@@ -303,7 +377,21 @@ class Mirror:
 
     async def check(self) -> int:
         """How many keys are not as in the source."""
-        return sum([1 async for _ in self._differences("comparing", self.revision)])
+        while True:
+            count, self.mismatches = 0, []
+            try:
+                async for name, item in self._differences("comparing", self.revision):
+                    count += 1
+                    if count <= NAMED_KEYS:
+                        reason = "not in the source" if item is None else "missing or different in the mirror"
+                        self.mismatches.append(f"{quoted(name)}: {reason}")
+                return count
+            except Compacted:
+                self._warn("A compaction interrupted the comparison: continuing at the current revision")
+                if self._how.once:
+                    await self._copy(clean=self._how.prune)
+                else:
+                    self.revision = (await self._source_header()).revision
 
 
 async def _give_leases(ops: list[RequestOp], carried: Callable[[int], Awaitable[int]]) -> None:
@@ -347,7 +435,10 @@ def make(call: Call) -> int:
         leases=given["leases"],
         once=given["once"],
         check=given["check"] or given["once"],
+        prune=given["prune"],
     )
+    if how.prune and (how.revision or not how.names.can_prune):
+        raise Failed("--prune cannot be combined with --rev or --no-dest-prefix", EXIT_BAD_ARGUMENTS)
     try:
         return asyncio.run(_make(session, given.arguments[0], how))
     except EtcdError as error:
@@ -382,14 +473,20 @@ async def _make(session: Session, destination: str, how: How) -> int:
             telling.cancel()
             mirror.progress.close()
         if different:
-            raise Failed(f"{different} keys of the mirror are not as in the source at revision {mirror.revision}")
+            lines = [f"{different} keys of the mirror are not as in the source at revision {mirror.revision}"]
+            lines += [f"  {mismatch}" for mismatch in mirror.mismatches]
+            if different > NAMED_KEYS:
+                lines.append(f"  and {different - NAMED_KEYS} more")
+            if how.names.can_prune and not how.prune:
+                lines.append("--prune deletes the keys that are not in the source")
+            raise Failed("\n".join(lines))
         session.write(f"The mirror is the same as the source at revision {mirror.revision}\n")
         return 0
 
 
 async def _tell(mirror: Mirror, session: Session) -> None:
     """Keep the bar alive on a terminal. Whoever else reads our output gets a number now and then."""
-    if sys.stdout.isatty() and sys.stderr.isatty():
+    if sys.stdout.isatty() and supports_escapes(sys.stderr):
         while True:
             await asyncio.sleep(REDRAW_S)
             mirror.progress.advance(0)

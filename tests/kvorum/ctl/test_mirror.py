@@ -224,3 +224,79 @@ def test_a_batch_has_a_key_once_and_is_bounded():
     assert not batch.takes(b"c", 1)
     assert len(batch.take()) == 2
     assert batch.takes(b"c", 1)
+
+
+def test_once_resumes_with_the_changes_since_its_last_run(servers, sides):
+    source, mirror = sides
+    for name in "abc":
+        source.put(f"p/{name}", "1")
+    flags = ("--resume", "--prefix=p/", "--dest-prefix=m/")
+    assert once(servers, *flags).status == 0
+    source.delete("p/a")
+    source.put("p/b", "2")
+    revision = source.put("p/d", "1").revision
+    assert once(servers, *flags).out.endswith(f"at revision {revision}\n")
+    assert keys(mirror) == {"m/b": "2", "m/c": "1", "m/d": "1"}
+    source.compact(source.put("p/b", "3").revision)
+    assert once(servers, *flags).status == 0
+    assert mirror.get("m/b").text == "3"
+
+
+def test_once_from_a_revision(servers, sides):
+    source, mirror = sides
+    assert once(servers, f"--rev={source.put('a', '1').revision}").status == 0
+    assert keys(mirror) == {"a": "1"}
+
+
+def test_deleted_keys_are_named_and_pruned(servers, sides):
+    source, mirror = sides
+    source.put("p/a", "1")
+    for name in ("other", *(f"p/gone{number:02}" for number in range(22))):
+        mirror.put(name, "1")
+    with Running(servers[0], "make-mirror", "--once", "--prefix=p/", servers[1].address, program=OURS) as running:
+        assert running.ended() == 1
+    assert '"p/gone19": not in the source\n  and 2 more\n--prune' in running.errors
+    assert "cannot be combined" in once(servers, "--prefix=p/ --prune --no-dest-prefix").error
+    assert once(servers, "--prefix=p/ --prune").status == 0
+    assert keys(mirror) == {"other": "1", "p/a": "1"}
+
+
+@pytest.mark.parametrize("phase", ["copying", "comparing"])
+def test_a_compaction_between_two_pages(servers, sides, monkeypatch, phase):
+    monkeypatch.setattr("kvorum.client.keys.SCAN_PAGE", 2)
+    source, mirror = sides
+    for name in "abcde":
+        source.put(name, "1")
+    mirror.put("stranger", "stays")
+
+    class Compacting(Progress):
+        def advance(self, amount):
+            if self.label == phase and source.delete("a"):
+                source.compact(source.put("b", "2").revision)
+
+    async def mirrored():
+        how = How(Names(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=True, check=True)
+        async with AsyncClient(servers[0].address) as here, AsyncClient(servers[1].address) as there:
+            copy = Mirror(here, there, how, Compacting)
+            await copy.run()
+            return await copy.check()
+
+    assert asyncio.run(mirrored()) == 1
+    assert keys(mirror) == {"b": "2", "c": "1", "d": "1", "e": "1", "stranger": "stays"}
+
+
+def test_a_rolled_back_source_overwrites_the_mirror_only_with_prune(servers, sides):
+    _, mirror = sides
+    with start_kvorum() as server, Client(server.address, timeout=30) as source:
+        source.put("a", "1")
+        assert once((server, servers[1]), "--resume").status == 0
+        server.kill()
+        server.wipe()
+        server.start()
+        for flags in ("--resume --once", "--resume"):
+            assert (
+                "the source is below revision 2" in run(OURS, server, f"make-mirror {flags} {servers[1].address}").error
+            )
+        assert keys(mirror) == {"a": "1"}
+        assert once((server, servers[1]), "--resume --prune").status == 0
+        assert keys(mirror) == {}
