@@ -1,6 +1,11 @@
 """How the C library's allocator treats the large buffers of hot processes."""
 
 import ctypes
+import signal
+import threading
+import time
+from collections.abc import Callable
+from functools import cache
 from typing import Final
 
 _M_TRIM_THRESHOLD: Final = -1
@@ -9,14 +14,32 @@ _M_MMAP_THRESHOLD: Final = -3
 REUSED_BYTES: Final = 32 << 20
 KEPT_BYTES: Final = 64 << 20
 
+TRIM_INTERVAL_S: Final = 10.0
 
+
+@cache
 def keep_large_buffers() -> None:
-    """Reuses buffers of up to 32 MiB instead of mapping each afresh (mallopt(3)); keeps at most 64 MiB of free memory.
+    """Reuses buffers of up to 32 MiB instead of mapping each afresh (mallopt(3)). Call it after any fork.
 
     glibc maps what is above 128 KiB, and the kernel clears every page of it: for an event to 1,000 watchers of one
     stream, a third of a microsecond for each. Other C libraries have no mallopt, and nothing is changed there.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    library = ctypes.CDLL(None)
+    mallopt = getattr(library, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, REUSED_BYTES)
         mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES)
+    trim = getattr(library, "malloc_trim", None)
+    if trim is not None:
+        # The thread inherits the mask: signals must keep interrupting the main thread.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        threading.Thread(target=_trim_regularly, args=(trim,), name="malloc-trim", daemon=True).start()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _trim_regularly(trim: Callable[[ctypes.c_size_t], int]) -> None:
+    """free(3) only shrinks the top of the heap, so one live block pins all that a burst has used below it.
+    malloc_trim(3) returns the free pages in between, too."""
+    while True:
+        time.sleep(TRIM_INTERVAL_S)
+        trim(ctypes.c_size_t(0))

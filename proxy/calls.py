@@ -26,6 +26,9 @@ ENDLESS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 REPEATABLE_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 """Calls that change nothing."""
 
+RETRY_PAUSE_S: Final = 0.02
+"""So that a member that refuses streams is not asked in a tight loop."""
+
 
 def answer(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
     """Hand the upstream's answer to the caller."""
@@ -184,7 +187,7 @@ class Relay:
         unsent = call.connection is None
         unanswered = call.head is None and self.path in REPEATABLE_STREAMS
         if code == Code.UNAVAILABLE and (unsent or unanswered) and self._may_repeat():
-            self._ask()
+            self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
             if self._passage is not None:
                 self._passage.end(code)
@@ -214,6 +217,12 @@ class Relay:
         call = self._call = self._relays.upstream.open(self.path, _Replies(self), self._caller.metadata, timeout_s)
         call.send(self._message)
         call.half_close()
+
+    def _retry(self) -> None:
+        if not self._cancelled:
+            self._ask()
+        elif self._passage is not None:
+            self._passage.end(Code.CANCELLED)
 
     def _may_repeat(self) -> bool:
         now = self._loop.time()

@@ -30,6 +30,7 @@ from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
+from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.metrics import Figures, Measure, total
 from kvorum.proxy.registration import MemberList, OwnKey, Registry, registered_value
@@ -40,6 +41,7 @@ from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import Tracking
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.worker import Worker, knows_certificates
+from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 
 
@@ -119,7 +121,8 @@ class Services:
         # A later service takes the methods it has from those before it.
         self.relays = Relays(way, self.callers)
         owned = self.leasing.read if self.leasing is not None else None
-        reads = CachedReads(way, self.callers, learner, ordered=config.serializable_ordering, owned=owned)
+        large_reads = LargeReads(way.call, self.callers, ReplyBudget(loop.call_later, loop.time))
+        reads = CachedReads(large_reads, self.callers, learner, ordered=config.serializable_ordering, owned=owned)
         self.keep_alives = KeepAliveService(
             way, self.callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
         )
@@ -129,6 +132,7 @@ class Services:
         upstream.on_change(self.watches.move)
         services: list[Service] = [
             PassThrough(way, self.callers, self.relays),
+            large_reads,
             reads,
             self.keep_alives,
             self.watches,

@@ -45,11 +45,15 @@ class RpcError(Exception):
 UnaryDone = Callable[[int, str, bytes], None]
 """(code, text, message) of a unary call; the message is empty unless the code is OK."""
 
+PIECEWISE_BYTES: Final = 2 << 20
+"""A `UnaryDone` may have a method `receive_pieces(size_bytes)`, which is called when a larger reply begins. It returns
+the consumer for a `grpc.PieceReader`."""
+
 
 class ClientCall(Stream):
     """A call, before and after it has a connection and a stream id."""
 
-    __slots__ = ("connection", "deadline_at", "fields", "head", "path", "reader", "retried")
+    __slots__ = ("connection", "deadline_at", "fields", "head", "path", "reader", "refusals")
 
     message: bytes | None = None
     """All that there is to send, if that is one message."""
@@ -60,7 +64,7 @@ class ClientCall(Stream):
         self.fields = fields
         self.deadline_at = deadline_at
         """In the loop's time."""
-        self.retried = False
+        self.refusals = 0
         self.connection: ClientConnection | None = None
         self.head: ReplyHead | None = None
         self.reader: grpc.MessageReader | None = None
@@ -68,6 +72,10 @@ class ClientCall(Stream):
     def begin(self, connection: "ClientConnection") -> None:
         """The headers are out: send what is there to send."""
         raise NotImplementedError
+
+    def new_reader(self, start: memoryview, limit_bytes: int) -> grpc.MessageReader:
+        """For a message that spans frames, and begins so."""
+        return grpc.MessageReader(limit_bytes, gzip=self.head is not None and self.head.gzip)
 
     def on_message(self, message: bytes) -> None:
         raise NotImplementedError
@@ -98,7 +106,7 @@ class UnaryClientCall(ClientCall):
         self.path = path
         self.fields = fields
         self.deadline_at = deadline_at
-        self.retried = False
+        self.refusals = 0
         self.connection = None
         self.head = None
         self.reader = None
@@ -112,6 +120,14 @@ class UnaryClientCall(ClientCall):
         assert self.message is not None
         connection.send_stream_data(self, grpc.frame(self.message))
         connection.half_close(self)
+
+    def new_reader(self, start: memoryview, limit_bytes: int) -> grpc.MessageReader:
+        receive_pieces = getattr(self.done, "receive_pieces", None)
+        if receive_pieces is not None and len(start) >= grpc.PREFIX_SIZE:
+            compressed, size_bytes = grpc.unpack_prefix(start)
+            if not compressed and PIECEWISE_BYTES < size_bytes <= limit_bytes:
+                return grpc.PieceReader(size_bytes, receive_pieces(size_bytes))
+        return super().new_reader(start, limit_bytes)
 
     def restart(self) -> None:
         """Forget the connection, so that the call can be started on another."""

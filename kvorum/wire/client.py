@@ -6,7 +6,7 @@
 
 The channel connects when the first call needs it, again after a loss, and waits longer after each failure. A call
 that waits while an attempt to connect fails is told so with UNAVAILABLE. A unary call that the server surely did not
-act on (REFUSED_STREAM, or above the last stream of a GOAWAY) is sent once more.
+act on (REFUSED_STREAM, or above the last stream of a GOAWAY) is retried, with exponential backoff.
 
 A connection has a billion calls in it. Before they run out another one is made, and new calls move there; what is open
 ends where it is.
@@ -32,6 +32,7 @@ from kvorum.wire.limits import ClientLimits
 
 _TICK_S = 1.0
 _EXPIRE_S = 0.01
+_REFUSED_PAUSES_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
 _CLOSE_S = 1.0  # for a server to take our last words
 _READ_AHEAD_BYTES = 256 * 1024
 
@@ -62,6 +63,8 @@ class Channel:
         self._server_name = server_name
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[ClientCall] = deque()
+        self._refused: dict[ClientCall, asyncio.TimerHandle] = {}
+        """Calls that wait to be retried."""
         self._protocol: ClientProtocol | None = None
         """Where calls start."""
         self._dialing: ClientProtocol | None = None
@@ -207,13 +210,18 @@ class Channel:
         if call.connection is not None:
             call.connection.abandon(call, code, text)
         else:
-            if call in self._waiting:
+            if call in self._refused:
+                self._refused.pop(call).cancel()
+            elif call in self._waiting:
                 self._waiting.remove(call)
             call.finish(code, text, grpc.NO_METADATA)
 
     def _fail_waiting(self, code: int, text: str) -> None:
         waiting, self._waiting = self._waiting, deque()
-        for call in waiting:
+        refused, self._refused = self._refused, {}
+        for timer in refused.values():
+            timer.cancel()
+        for call in (*waiting, *refused):
             call.finish(code, text, grpc.NO_METADATA)
 
     def _start_waiting(self) -> None:
@@ -225,13 +233,20 @@ class Channel:
                 protocol.connection.start(call, self._loop.time())
 
     def _unprocessed(self, call: ClientCall) -> bool:
-        if call.retried or not isinstance(call, UnaryClientCall) or self._closed:
+        if not isinstance(call, UnaryClientCall) or self._closed:
             return False
-        call.retried = True
+        if call.refusals == len(_REFUSED_PAUSES_S):
+            call.refusals = 0  # its owner may launch it again
+            return False
         call.restart()
-        self._waiting.append(call)
-        self._loop.call_soon(self._connect)
+        self._refused[call] = self._loop.call_later(_REFUSED_PAUSES_S[call.refusals], self._retry, call)
+        call.refusals += 1
         return True
+
+    def _retry(self, call: ClientCall) -> None:
+        del self._refused[call]
+        self._waiting.append(call)
+        self._connect()
 
     def _protocols(self) -> list[ClientProtocol]:
         """All connections there are."""
@@ -401,7 +416,7 @@ class Channel:
         self._expires_at = math.inf
         now = self._loop.time()
         calls = [call for protocol in self._protocols() for call in protocol.connection.streams.values()]
-        timed = [call for call in (*calls, *self._waiting) if call.deadline_at is not None]
+        timed = [call for call in (*calls, *self._waiting, *self._refused) if call.deadline_at is not None]
         for call in timed:
             if call.deadline_at <= now:
                 self._end(call, Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)

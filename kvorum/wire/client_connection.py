@@ -466,6 +466,7 @@ class ClientConnection(Connection):
     def _not_processed(self, call: ClientCall, text: str) -> None:
         """The server surely did not act on the call: it may be started again."""
         if self._unprocessed is None or not self._unprocessed(call):
+            call.connection = None  # tells its owner that a retry is safe
             call.finish(Code.UNAVAILABLE, text, grpc.NO_METADATA)
 
     def _hold(self, call: ClientCall, data: bytes, start: int, end: int) -> None:
@@ -473,8 +474,7 @@ class ClientConnection(Connection):
         reader = call.reader
         if reader is None:
             # Most calls never need one: that spares 0.9 us for each.
-            gzip = call.head is not None and call.head.gzip
-            reader = call.reader = grpc.MessageReader(self.limits.message_bytes, gzip=gzip)
+            reader = call.reader = call.new_reader(memoryview(data)[start:end], self.limits.message_bytes)
         self.unfinished_bytes += end - start
         reader.feed(memoryview(data)[start:end])
         if self.unfinished_bytes > self.limits.unfinished_bytes:

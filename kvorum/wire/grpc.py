@@ -3,7 +3,7 @@
 import base64
 import binascii
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from struct import Struct
 from types import MappingProxyType
 from typing import Final
@@ -115,6 +115,43 @@ class MessageReader:
             message = bytes(view[PREFIX_SIZE:end])
         del buffer[:end]
         return gunzip(message, self._limit) if flag else message
+
+
+class PieceReader(MessageReader):
+    """Hands one message to `consume` as it arrives, without its prefix; `next` then gives an empty one in its place."""
+
+    __slots__ = ("_consume", "_fault", "_missing", "_taken")
+
+    def __init__(self, size_bytes: int, consume: Callable[[bytes | memoryview], None]) -> None:
+        """The first `feed` holds the whole prefix. `consume` ends the call by raising MessageFault."""
+        self._consume = consume
+        self._missing = PREFIX_SIZE + size_bytes
+        self._taken = 0
+        self._fault: tuple[Code, str] | None = None
+
+    @property
+    def held_bytes(self) -> int:
+        return self._taken
+
+    @property
+    def missing_bytes(self) -> int:
+        return self._missing
+
+    def feed(self, data: bytes | memoryview) -> None:
+        try:
+            self._consume(data if self._taken else data[PREFIX_SIZE:])
+        except MessageFault as fault:
+            self._fault = fault.code, fault.text
+        self._taken += len(data)
+        self._missing -= len(data)
+
+    def next(self) -> bytes | None:
+        if self._fault is not None:
+            raise MessageFault(*self._fault)
+        if self._missing > 0 or not self._taken:
+            return None
+        self._taken = 0
+        return b""
 
 
 def check_prefix(flag: int, size_bytes: int, limit_bytes: int, *, gzip: bool) -> None:

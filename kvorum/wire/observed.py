@@ -41,6 +41,13 @@ class ObservedSink:
         """The call succeeded, if its client is still there."""
         return self._answered(self._sink.reply(token, message), 0, "")
 
+    def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
+        """Part of a large reply; only for a sink that is a gRPC connection."""
+        is_open = token in self._sink.streams
+        self._sink.reply_piece(token, piece, is_last)
+        if is_last:
+            self._answered(is_open, 0, "")
+
     def fail(self, token: int, code: int, text: str) -> object:
         """The call ended with a gRPC status."""
         return self._answered(self._sink.fail(token, code, text), code, text)

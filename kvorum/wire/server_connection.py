@@ -109,6 +109,11 @@ class ServerConnection(KeptConnection):
         """Whether replies can still reach the client."""
         return not self.closed
 
+    @property
+    def grpc_connection(self) -> "ServerConnection":
+        """Itself, also when it is reached through a wrapper that forwards attributes."""
+        return self
+
     def reply(self, stream_id: int, message: bytes) -> bool:
         """End a unary call with OK and this message; False when the call is gone."""
         call = self.streams.get(stream_id)
@@ -167,6 +172,10 @@ class ServerConnection(KeptConnection):
             self._note_reply(call)
             if is_last:
                 self._send_tail(call, _pack_ok(_OK_HEAD, stream_id, _OK_BLOCK))
+
+    def drop_reply(self, call: Stream) -> None:
+        """Discard a queued reply that the client does not read; it sees RESOURCE_EXHAUSTED."""
+        self._reset(call, ErrorCode.ENHANCE_YOUR_CALM)
 
     def fail(self, stream_id: int, code: int, text: str) -> bool:
         """End a unary call with an error; False when the call is gone."""

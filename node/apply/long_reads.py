@@ -5,17 +5,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from kvorum.errors import ApiError, Code
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.machine import Machine
-from kvorum.node.apply.mvcc.store import Reading
+from kvorum.node.apply.mvcc.reading import WHOLE_BYTES, Reading
+from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.times import Read, Times
 from kvorum.node.apply.txn_read import TxnRead
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
 from kvorum.node.links.stats import Histogram
 
 Task = Iterator[bool]
@@ -24,9 +26,14 @@ Task = Iterator[bool]
 SLICE_ROWS: Final = 1000
 """A slice of long work: about a millisecond."""
 
-WHOLE_BYTES: Final = 2 << 20
-"""Larger replies are sent in pieces: one of 20 MiB would hold up this process and its front for 10 ms each time that it
-is copied."""
+SAMPLE_ROWS: Final = 100
+"""The first slice, from which the size of a reply is estimated. It is wasted if the read is deferred."""
+
+STREAM_WINDOW: Final = 2
+"""Messages of a RangeStream that the front has not acknowledged."""
+
+STREAM_VIEW_S: Final = 1.0
+"""How long a RangeStream without credit keeps its view of the database; to open it again may take a scan."""
 
 MAX_TASKS: Final = 64
 MAX_WAITING: Final = 1000
@@ -44,6 +51,18 @@ class Ask(NamedTuple):
     came_s: float
     asks: bytes
     """Who does (`pack_user`); known only while users are on."""
+    flags: int
+
+
+@dataclass(slots=True)
+class _Flow:
+    """A RangeStream in progress. While paused it has no task, so stalled clients cannot use up the tasks."""
+
+    ask: Ask
+    stream: RangeStream | None = None
+    credit: int = STREAM_WINDOW
+    is_paused: bool = False
+    is_cancelled: bool = False
 
 
 class LongReads:
@@ -70,6 +89,7 @@ class LongReads:
         self._on_defragment = on_defragment
         self._tasks: deque[Task] = deque()
         self._queued: deque[Task] = deque()  # not begun
+        self._flows: dict[tuple[Reader, int], _Flow] = {}
         self._defragment_asks: list[tuple[Reader, int]] = []
         self._defragmenting = False
 
@@ -107,20 +127,32 @@ class LongReads:
         """Lets go of all views of the database; what was asked stays unanswered."""
         self._tasks.clear()
         self._queued.clear()
+        self._flows.clear()
 
     def _txn(self, ask: Ask) -> bytes | None:
         """The answer to a transaction that only reads; None: it comes later."""
         store = self._machine.store
         txn = TxnRead(store.keyspace, ask.body, store.header())
-        if txn.rows <= SLICE_ROWS:
-            while (reply := txn.step(SLICE_ROWS)) is None:
-                pass
-            return reply
+        while txn.rows <= SLICE_ROWS and txn.expected_bytes <= WHOLE_BYTES:
+            if (reply := txn.step(SLICE_ROWS)) is not None:
+                return reply
         self._later(ask, lambda: TxnRead(store.keyspace, ask.body, store.header()))
         return None
 
     def _stream(self, ask: Ask) -> None:
-        self._queued.append(self._streamed(ask))
+        flow = self._flows[ask.reader, ask.sequence] = _Flow(ask)
+        self._queued.append(self._streamed(flow))
+
+    def _credit_stream(self, ask: Ask) -> None:
+        sequence, goes_on = STREAM_CREDIT.unpack(ask.body)
+        self._outbox.reply(ask.reader, ask.sequence, b"")  # the front paces its batches by their replies
+        flow = self._flows.get((ask.reader, sequence))
+        if flow is not None:
+            flow.credit += 1
+            flow.is_cancelled = not goes_on
+            if flow.is_paused:
+                flow.is_paused = False
+                self._queued.append(self._streamed(flow))
 
     def _defragment(self, front: Reader, sequence: int) -> None:
         self._defragment_asks.append((front, sequence))
@@ -132,7 +164,7 @@ class LongReads:
         self._queued.append(self._stepped(ask, begin, took_s))
 
     def _stepped(self, ask: Ask, begin: Callable[[], bytes | Reading], histogram: Histogram | None) -> Task:
-        front, sequence, op, body, came_s, _ = ask
+        front, sequence, op, body, came_s, _, flags = ask
         while not self._outbox.open(front):
             yield False
         started = self._now()
@@ -142,7 +174,12 @@ class LongReads:
             if isinstance(reading, bytes):  # what it asks for became less meanwhile
                 pieces = [reading]
             else:
-                while (slice_ := reading.pieces(SLICE_ROWS)) is None:
+                rows = SAMPLE_ROWS
+                while (slice_ := reading.pieces(rows)) is None:
+                    if flags & DEFERRABLE and reading.expected_bytes > WHOLE_BYTES:
+                        self._outbox.fail(front, sequence, DEFERRED, "")
+                        return
+                    rows = SLICE_ROWS
                     yield True
                 pieces = slice_
         except ApiError as error:
@@ -152,10 +189,12 @@ class LongReads:
         if histogram is not None:
             histogram.observe(self._now() - started)
         size_bytes = sum(map(len, pieces))
-        if op != Op.RANGE or size_bytes <= WHOLE_BYTES or isinstance(front, bytes):
+        if size_bytes <= WHOLE_BYTES or isinstance(front, bytes):
             reply = b"".join(pieces)
             self._times.read_alone(came_s, started, Read(op, body, reply))
             self._outbox.reply(front, sequence, reply)
+        elif flags & DEFERRABLE:
+            self._outbox.fail(front, sequence, DEFERRED, "")
         else:
             self._times.read_alone(came_s, started, Read(op, body, pieces[-1], size_bytes=size_bytes))
             del reading  # with its view of the database
@@ -163,7 +202,7 @@ class LongReads:
 
     def _in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
         """Sends a large reply piece by piece, and lets go of what is sent."""
-        left = deque(pieces)
+        left = deque(filter(None, pieces))
         pieces.clear()
         at = 0
         while left:
@@ -183,13 +222,27 @@ class LongReads:
         if ask.asks:  # else users were off when it came
             self._machine.check_read(ask.op, ask.asks, ask.body)
 
-    def _streamed(self, ask: Ask) -> Task:
-        """A RangeStream goes on as its front takes what was sent; meanwhile it holds no view of the database."""
-        front, sequence, _, body, _, _ = ask
+    def _streamed(self, flow: _Flow) -> Task:
+        """A RangeStream continues as its client reads."""
+        front, sequence, _, body, _, _, flags = flow.ask
         try:
-            self._check_again(ask)
-            stream = self._machine.store.begin_range_stream(body, self._max_request_bytes)
+            if flow.stream is None:
+                self._check_again(flow.ask)
+                flow.stream = self._machine.store.begin_range_stream(body, self._max_request_bytes)
+            stream = flow.stream
             while not stream.done:
+                if flow.is_cancelled:
+                    self._outbox.fail(front, sequence, Code.CANCELLED, "")
+                    break
+                if flags & DEFERRABLE and not flow.credit:
+                    release_at = self._now() + STREAM_VIEW_S
+                    while not flow.credit and self._now() < release_at:
+                        yield False
+                    if flow.credit:
+                        continue
+                    stream.release()
+                    flow.is_paused = True
+                    return
                 if not self._outbox.open(front):
                     stream.release()
                     yield False
@@ -200,11 +253,13 @@ class LongReads:
                 elif stream.done:
                     self._outbox.reply(front, sequence, message)
                 else:
+                    flow.credit -= 1
                     self._outbox.part(front, sequence, message)
                     self._outbox.flush()
                     yield True
         except ApiError as error:
             self._outbox.fail(front, sequence, *error.status)
+        del self._flows[front, sequence]
 
     def _defragmented(self) -> Task:
         """Defragment: RocksDB rewrites its files in a thread, and everything else goes on (MA18).

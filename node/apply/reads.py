@@ -231,7 +231,7 @@ class Reads(LongReads):
         while at < end:
             if not ranges & LOOK and at != begun_at and now() >= until:
                 break
-            length, op, _, user_bytes, sequence = unpack(data, at)
+            length, op, flags, user_bytes, sequence = unpack(data, at)
             at += READ.size
             body = data[at + user_bytes : at + length]
             if with_users:
@@ -254,7 +254,7 @@ class Reads(LongReads):
                             read = begin_range(body)
                     if type(read) is not bytes:  # isinstance asks the abstract class first: 0.2 us
                         # Begun once more when its turn comes: until then this view would grow old.
-                        self._later(Ask(front, sequence, op, body, came_s, asks), partial(begin_range, body))
+                        self._later(Ask(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body))
                         later += 1
                         continue
                     reply = read
@@ -266,7 +266,7 @@ class Reads(LongReads):
                     if op in handlers:
                         reply = handlers[op](body)
                     else:
-                        begun = self._begin(Ask(front, sequence, op, body, came_s, asks), is_current)
+                        begun = self._begin(Ask(front, sequence, op, body, came_s, asks, flags), is_current)
                         if begun is None:
                             continue
                         txns += 1
@@ -292,7 +292,7 @@ class Reads(LongReads):
 
     def _begin(self, ask: Ask, is_current: bool) -> bytes | None:
         """Work that may take several slices, or an answer that has to wait: then None."""
-        front, sequence, op, body, _, asks = ask
+        front, sequence, op, body, _, asks, _ = ask
         store = self._machine.store
         match op:
             case Op.TXN_READ:
@@ -304,6 +304,8 @@ class Reads(LongReads):
                 self.leases.time_to_live(front, sequence, body, asks)
             case Op.TOKEN:
                 self._find_token(front, sequence, body, is_current)
+            case Op.STREAM_CREDIT:
+                self._credit_stream(ask)
             case Op.HASH_KV:
                 self._later(ask, partial(store.begin_hash_kv, body), self._figures.hash_rev_s)
             case Op.HASH:

@@ -18,7 +18,7 @@ class TxnRead(Reading):
     All its ranges show the moment of creation. `header` is the TxnResponse's.
     """
 
-    __slots__ = ("_parts", "_reads", "rows")
+    __slots__ = ("_done_bytes", "_parts", "_reads", "rows")
 
     def __init__(self, keyspace: Keyspace, body: bytes, header: bytes) -> None:
         """Raises FutureRev and Compacted, of the first range that fails (T19)."""
@@ -29,17 +29,30 @@ class TxnRead(Reading):
         for step in path.steps:
             assert isinstance(step, RangeRequest), "a transaction that writes was not logged"
             self._reads.append(RangeRead(keyspace, step, inner))
+        self._done_bytes = 0
         self.rows = sum(read.rows for read in self._reads)
+
+    @property
+    def expected_bytes(self) -> int:
+        """See Reading."""
+        return self._done_bytes + (self._reads[0].expected_bytes if self._reads else 0)
 
     def step(self, rows: int) -> bytes | None:
         """As `Reading.step`: some of one range."""
+        pieces = self.pieces(rows)
+        return None if pieces is None else b"".join(pieces)
+
+    def pieces(self, rows: int) -> list[bytes] | None:
+        """See Reading."""
         reads = self._reads
         if reads:
-            response = reads[0].step(rows)
+            response = reads[0].pieces(rows)
             if response is None:
                 return None
             reads.popleft()
-            size = varint(len(response))
+            size_bytes = sum(map(len, response))
+            self._done_bytes += size_bytes
+            size = varint(size_bytes)
             # responses (3): a ResponseOp whose response_range (1) it is
-            self._parts += (b"\x1a", varint(1 + len(size) + len(response)), b"\n", size, response)
-        return None if reads else b"".join(self._parts)
+            self._parts += (b"\x1a" + varint(1 + len(size) + size_bytes) + b"\n" + size, *response)
+        return None if reads else self._parts

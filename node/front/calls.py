@@ -15,13 +15,15 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.large_replies import LargeReplies
+from kvorum.node.front.large_replies import Call, LargeReplies
 from kvorum.node.front.leader_reads import LeaderReads
 from kvorum.node.front.pace import LEAST_PROPOSALS, LEAST_READS, Pace
 from kvorum.node.front.slow_calls import METHODS, SlowCalls, stats_of
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import (
     AUTHENTICATED,
+    DEFERRABLE,
+    DEFERRED,
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
     MORE,
@@ -30,17 +32,20 @@ from kvorum.node.links.requests import (
     READ,
     RECORD,
     REPLY,
+    STREAM_CREDIT,
     URGENT,
     USER,
     USERS_SEQUENCE,
     Known,
     Op,
     pack_batch,
+    pack_read,
     pack_record,
 )
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms
 from kvorum.node.slow_lines import LINES_PER_S, SlowLines
 from kvorum.timers import CallLater, CallSoon
+from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
 from kvorum.wire.routes import Arrival
 
 PUT: Final = Op.PUT
@@ -85,9 +90,6 @@ class PartSink(Sink, Protocol):
 
 
 Send = Callable[[int, int, bytes], None]
-
-Call = tuple[Sink, int, bool, bytes, float]
-"""Sink, token, whether the request timeout applies (but see UNTIMED), the packed record, when its turn began."""
 
 
 def never_slow() -> SlowCalls:
@@ -146,7 +148,7 @@ class Calls:
         self._reads_pace = Pace(self._send_reads, call_soon, call_later, give_way, LEAST_READS)
         self._proposals_at = self._reads_at = 0.0  # when the first of those came that have gathered
         self._waiting: dict[int, Call] = {}  # the oldest first
-        self._large = LargeReplies()
+        self._large = LargeReplies(ReplyBudget(call_later, now), self._resend)
         self._none_slow_before = 0.0  # no call under way is slow until then
         self._records: list[bytes] = []
         self._records_bytes = 0
@@ -262,6 +264,31 @@ class Calls:
         elif len(self._reads) == pace.wanted:
             self._send_reads()
 
+    @property
+    def next_read(self) -> int:
+        """The sequence that the next read gets."""
+        return self._next_read + len(self._reads)
+
+    def _resend(self, call: Call) -> int:
+        sink, token, timed, record, came_s = call
+        length, op, flags, user_bytes, _ = READ.unpack_from(record)
+        sequence = self.next_read
+        record = READ.pack(length, op, flags & ~DEFERRABLE, user_bytes, sequence) + record[READ.size :]
+        self._waiting[sequence] = (sink, token, timed, record, came_s)
+        self._send_read(record)
+        return sequence
+
+    def credit_stream(self, sequence: int, *, goes_on: bool) -> None:
+        """Lets a RangeStream send one more message, or cancels it. Unlike a client's read, this is never rejected."""
+        if sequence in self._waiting:
+            self._send_read(pack_read(Op.STREAM_CREDIT, self.next_read, STREAM_CREDIT.pack(sequence, goes_on)))
+
+    def _send_read(self, record: bytes) -> None:
+        self._reads.append(record)
+        if not self._reads_pace.is_set:
+            self._reads_at = self.now()
+            self._reads_pace.set(self._reads_at, is_lone=False)
+
     def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
         """Asks raft for a change of the members or of the leader, at once; the sink gets its answer.
 
@@ -330,7 +357,10 @@ class Calls:
             if code == 0:
                 call = waiting.pop(sequence, None)
                 if call is not None:  # else it timed out here, and its answer comes too late
-                    call[0].reply(call[1], body)
+                    if length <= COUNTED_BYTES:
+                        call[0].reply(call[1], body)
+                    else:
+                        self._large.on_reply(sequence, call, body)
             elif code & MORE:
                 call = waiting.get(sequence)
                 if sequence == USERS_SEQUENCE:
@@ -343,7 +373,9 @@ class Calls:
                 continue
             else:
                 call = waiting.pop(sequence, None)
-                if call is not None:
+                if call is not None and code == DEFERRED:
+                    self._large.defer(sequence, call)
+                elif call is not None:
                     call[0].fail(call[1], code, body.decode())
             if sequence < FIRST_CHANGE_SEQUENCE:
                 last_proposal = sequence
@@ -374,6 +406,8 @@ class Calls:
                 count += after - first
             if count and not reads:
                 self._reads_pace.answered(now, count, len(self._reads))
+            if self._large.admitted:
+                self._large.release_ended(waiting)
         if slow:
             self._tell_ended(slow, data, now)
 
@@ -402,6 +436,7 @@ class Calls:
             if now - call[4] > self.slow_calls.limit_s:
                 self._tell(sequence, call, bytes(piece), now, size)
         self._large.add(call[0], call[1], sequence, size, at, piece)
+        self._large.release_ended(self._waiting)
 
     def _observe(self, took_s: float, count: int, others: list[int]) -> None:
         """So many proposals were answered together. What the answers say is no matter here."""
@@ -434,7 +469,7 @@ class Calls:
         while ended and at < len(data):
             sequence, length, code = REPLY.unpack_from(data, at)
             at += REPLY.size
-            if sequence in ended and not code & MORE:
+            if sequence in ended and not code & MORE and code != DEFERRED:
                 ended.discard(sequence)
                 self._tell(sequence, slow[sequence], b"" if code else data[at : at + length], now)
             at += length
@@ -468,6 +503,7 @@ class Calls:
         for sequence in late:
             self._time_out((sequence,), self._late(self._changes.pop(sequence)))
         self.leader_reads.expire()
+        self._large.release_ended(self._waiting)
 
     def _time_out(self, sequences: Iterable[int], status: Status) -> None:
         self._fail([n for n in sequences if n in self._waiting and self._is_timed(n)], status)
@@ -479,6 +515,7 @@ class Calls:
     def fail_all(self, status: Status = errors.STOPPED) -> None:
         """The member stops: everything that still waits ends with `status`."""
         self._changes.clear()
+        self._large.fail_deferred(status)
         self.leader_reads.end_all(status)
         self._fail(list(self._waiting), status)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -23,84 +24,79 @@ from kvorum.node.front.member import (
     identify,
     too_large,
 )
-from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 
-class PartStream:
-    """The sink of a call that is answered by several messages on a server stream. `on_end` is called once."""
-
-    def __init__(self, stream: Any, on_end: Callable[[], None]) -> None:
-        self._stream = stream
-        self._on_end = on_end
-        self.ended = False
-
-    def part(self, _token: int, message: bytes) -> None:
-        """One more message."""
-        if not self.ended:
-            self._stream.send(message)
-
-    def reply(self, _token: int, message: bytes) -> None:
-        """The last message."""
-        if not self.ended:
-            self.cut()
-            self._stream.send(message)
-            self._stream.end(0, "")
-
-    def fail(self, _token: int, code: int, text: str) -> None:
-        """The call failed, perhaps after some messages."""
-        if not self.ended:
-            self.cut()
-            self._stream.end(code, text)
-
-    def cut(self) -> None:
-        """Nothing more is said on the stream."""
-        if not self.ended:
-            self.ended = True
-            self._on_end()
-
-
 class RangeStreamCall:
-    """One RangeStream call: a single request, then chunks from apply."""
+    """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
 
     def __init__(self, member: Member, stream: Any) -> None:
         self._member = member
-        self._sink = PartStream(stream, self._on_end)
+        self._stream = stream
         self._asked = False
+        self._ended = False
+        self._sequence = 0
+        self._credit_owed = 0
         self.caller = ANYONE
 
     def on_message(self, message: bytes) -> None:
-        if self._asked or self._sink.ended:
+        if self._asked or self._ended:
             return  # the wire refuses a second message of a server-streaming call
         self._asked = True
         try:
             request = RangeRequest.FromString(message)
             check.check_range_stream(request)
         except DecodeError as error:
-            self._sink.fail(0, *unmarshal_error(error))
+            self.stop(unmarshal_error(error))
         except ApiError as error:
-            self._sink.fail(0, *error.status)
+            self.stop(error.status)
         else:
             flags = 0 if request.serializable else LINEARIZABLE
-            read = self._member.calls.read
-            identify(self._member, self.caller, lambda user: read(self._sink, 0, Op.RANGE_STREAM, message, flags, user))
+            identify(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
+
+    def _read(self, message: bytes, flags: int, user: bytes) -> None:
+        self._sequence = self._member.calls.next_read
+        self._member.calls.read(self, 0, Op.RANGE_STREAM, message, flags, user)
 
     def on_half_close(self) -> None:
         if not self._asked:
-            self._sink.fail(0, errors.Code.INTERNAL, "cardinality violation: expected one request message")
+            self.fail(0, errors.Code.INTERNAL, "cardinality violation: expected one request message")
 
     def on_cancel(self, _reason: object) -> None:
-        self._sink.cut()
+        self._ended = True
+        self._member.leader_streams.pop(self, None)
+        self.on_writable()
 
     def on_writable(self) -> None:
-        pass
+        """Each chunk is acknowledged to apply once, with credit for another or with a cancellation."""
+        while self._credit_owed and (self._ended or self._stream.writable):
+            self._credit_owed -= 1
+            self._member.calls.credit_stream(self._sequence, goes_on=not self._ended)
+
+    def part(self, _token: int, message: bytes) -> None:
+        """See PartSink."""
+        if not self._ended:
+            self._stream.send(message)
+        self._credit_owed += 1
+        self.on_writable()
+
+    def reply(self, _token: int, message: bytes) -> None:
+        """The last chunk."""
+        if not self._ended:
+            self.on_cancel(None)
+            self._stream.send(message)
+            self._stream.end(0, "")
+
+    def fail(self, _token: int, code: int, text: str) -> None:
+        """The call failed, perhaps after some chunks."""
+        if not self._ended:
+            self.on_cancel(None)
+            self._stream.end(code, text)
 
     def stop(self, status: Status) -> None:
         """See Stoppable."""
-        self._sink.fail(0, *status)
-
-    def _on_end(self) -> None:
-        self._member.leader_streams.pop(self, None)
+        self.fail(0, *status)
 
 
 def handlers(member: Member) -> dict[str, Handler]:
@@ -110,7 +106,7 @@ def handlers(member: Member) -> dict[str, Handler]:
 
     def range_(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         # apply parses and checks it, and finds out whether it needs a read index: a read needs no second look here
-        calls.read(sink, token, Op.RANGE, message, 0, caller.user)
+        calls.read(sink, token, Op.RANGE, message, DEFERRABLE, caller.user)
 
     def logged(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
         """A method whose checked request is logged as it came."""
@@ -141,7 +137,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         else:
             if check.is_read_only(request):
                 flags = 0 if check.is_serializable(request) else LINEARIZABLE
-                calls.read(sink, token, Op.TXN_READ, message, flags, caller.user)
+                calls.read(sink, token, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
             elif too_large(limits, message):
                 sink.fail(token, *errors.REQUEST_TOO_LARGE)
             else:

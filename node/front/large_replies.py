@@ -1,36 +1,91 @@
-"""Replies that are too large to travel at once, and arrive piece by piece, so that others pass between.
+"""Large replies to reads: they wait for the reply budget, and arrive from apply in pieces, so that others pass between.
 
-The wire takes the pieces as they come. Whoever else asked (the JSON gateway, a client that wants gzip)
-gets them as one.
+The wire takes the pieces as they come. Other sinks (the JSON gateway, a client that wants gzip) get them joined.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Container, Hashable
+from functools import partial
+from typing import Any
 
-from kvorum.wire.server_connection import ServerConnection
+from kvorum import errors
+from kvorum.errors import Status
+from kvorum.node.links.requests import DEFERRABLE, FIRST_READ_SEQUENCE, READ
+from kvorum.wire.calls import CANCELLED_TEXT
+from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_gone
 
-if TYPE_CHECKING:
-    from kvorum.node.front.calls import Sink
+Call = tuple[Any, int, bool, bytes, float]
+"""Sink, token, whether the request timeout applies (but see `calls.UNTIMED`), the packed record, when it came."""
 
 
 class LargeReplies:
-    """Those under way, by the number of their request."""
+    """`resend(call)` sends a read to apply again, not deferrable, and returns its new sequence."""
 
-    def __init__(self) -> None:
+    def __init__(self, budget: ReplyBudget, resend: Callable[[Call], int]) -> None:
+        self._budget = budget
+        self._resend = resend
         self._gathered: dict[int, list[memoryview]] = {}
+        self._deferred: dict[int, Call] = {}
+        self.admitted: dict[int, Call] = {}
+        """The reads that hold a slot of the budget, by sequence."""
 
-    def add(self, sink: Sink, token: int, sequence: int, size_bytes: int, at: int, piece: memoryview) -> None:
+    def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
+        """A reply that came whole, but is large enough to count."""
+        sink, token, _, record, _ = call
+        is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
+        if not is_deferrable:
+            sink.reply(token, reply)
+        elif self._budget.has_capacity(_client(sink)):
+            sink.reply(token, reply)
+            self._budget.count(_client(sink), sink, token)
+        else:
+            self.defer(sequence, call)
+
+    def defer(self, sequence: int, call: Call) -> None:
+        """The read is executed again when the budget allows it."""
+        self._deferred[sequence] = call
+        if not self._budget.wait(_client(call[0]), partial(self._start, sequence)):
+            del self._deferred[sequence]
+            call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _start(self, sequence: int) -> bool:
+        call = self._deferred.pop(sequence, None)
+        if call is None:
+            return False
+        if is_gone(call[0], call[1]):
+            call[0].fail(call[1], errors.Code.CANCELLED, CANCELLED_TEXT)  # ends its trace
+            return False
+        self.admitted[self._resend(call)] = call
+        return True
+
+    def release_ended(self, in_flight: Container[int]) -> None:
+        """Frees the slots of the reads that have been answered or have failed."""
+        for sequence in [one for one in self.admitted if one not in in_flight]:
+            sink, token, *_ = self.admitted.pop(sequence)
+            self._budget.count(_client(sink), sink, token)
+            self._budget.release(_client(sink))
+
+    def fail_deferred(self, status: Status) -> None:
+        """The member stops."""
+        deferred, self._deferred = self._deferred, {}
+        for sink, token, *_ in deferred.values():
+            sink.fail(token, *status)
+
+    def add(self, sink: Any, token: int, sequence: int, size_bytes: int, at: int, piece: memoryview) -> None:
         """The piece that begins at `at` of a reply of this size; pieces come in order."""
         begins, ends = not at, at + len(piece) == size_bytes
-        if begins and not (isinstance(sink, ServerConnection) and sink.begin_reply(token, size_bytes)):
+        if begins and not (connection_of(sink) is not None and sink.begin_reply(token, size_bytes)):
             self._gathered[sequence] = []
         gathered = self._gathered.get(sequence)
         if gathered is None:
-            assert isinstance(sink, ServerConnection)
             sink.reply_piece(token, piece, ends)
             return
         gathered.append(piece)
         if ends:
             del self._gathered[sequence]
             sink.reply(token, b"".join(gathered))
+
+
+def _client(sink: Hashable) -> Hashable:
+    return connection_of(sink) or sink

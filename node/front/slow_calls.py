@@ -96,7 +96,7 @@ def _fields(peer: str, method: str, began_s: float, took_s: float, stats: Stats)
 
 def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stats:
     """The counts and sizes of a request that apply answered; `reply` is empty when the call failed. Of a large one to
-    a range it is the end alone, and `size_bytes` the size of the whole.
+    a read it is the end alone, and `size_bytes` the size of the whole.
 
     A request that puts counts what it puts, one that reads or deletes what was found.
     """
@@ -111,8 +111,8 @@ def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stat
             return Stats(0, len(request), second_field(reply), len(reply), text)
         case Op.TXN | Op.TXN_READ:
             txn = TxnRequest.FromString(request)
-            executed = (txn.success if second_field(reply) else txn.failure) if reply else ()
+            executed = (txn.success if second_field(reply) else txn.failure) if reply and not size_bytes else ()
             size = sum([one.ByteSize() for one in executed])
-            return Stats(len(executed), size, 0, len(reply), request_text(txn))
+            return Stats(len(executed), size, 0, size_bytes or len(reply), request_text(txn))
         case _:
             return Stats()

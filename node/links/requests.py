@@ -66,6 +66,7 @@ class Op(IntEnum):
     MAY_READ = 83  # these three: whether whoever asks may go on; the first has a RangeRequest, the others no body
     IS_ROOT = 84
     IS_USER = 85
+    STREAM_CREDIT = 89
     DOWNGRADE_VALIDATE = 90
 
 
@@ -103,6 +104,13 @@ OP_AT: Final = 4
 LINEARIZABLE: Final = 1
 """Flag of a READ: the answer must hold everything that was acknowledged anywhere before the request came."""
 
+DEFERRABLE: Final = 2
+"""Flag of a READ: apply answers DEFERRED instead of building a large reply. A RANGE_STREAM with it is flow-controlled
+by STREAM_CREDIT."""
+
+STREAM_CREDIT: Final = struct.Struct("<Q?")
+"""Body of that op: the sequence of a RANGE_STREAM, and whether it may send one more message or is cancelled."""
+
 REPLY: Final = struct.Struct("<QIB")
 """Sequence, length of the body, gRPC code; the code has MORE added when this is not the last reply to the request."""
 
@@ -113,6 +121,10 @@ PIECE: Final = struct.Struct("<QQQ")
 
 ELSEWHERE: Final = 0x7F
 """Code of a reply that no client sees: the leader's apply alone can answer this, and here it is not."""
+
+DEFERRED: Final = 0x7E
+"""Code of a reply that no client sees: the reply would be large, so the front sends the read again when it has the
+capacity."""
 
 AUTHENTICATED: Final = 1
 """Flag of a RECORD that says who asks. A release that knows no users stops at it."""

@@ -7,15 +7,19 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.way import Way
-from kvorum.errors import ApiError
+from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
 from kvorum.proxy.cache.learning import LESSONS, Learner, header_revision, is_serializable, linearizable
+from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.large_reads import BudgetedCall, LargeReads
 from kvorum.proxy.namespaces.passage import Later, Passage
+from kvorum.proxy.namespaces.pieces import ReplyPieces
 from kvorum.wire import grpc
-from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
+from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.head import Head
+from kvorum.wire.reply_budget import COUNTED_BYTES, connection_of
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
@@ -118,7 +122,7 @@ class CachedReads:
 
     def __init__(
         self,
-        upstream: Way,
+        reads: LargeReads,
         callers: Callers,
         learner: Learner,
         *,
@@ -126,7 +130,7 @@ class CachedReads:
         owned: Callable[[bytes], bytes | None] | None = None,
     ) -> None:
         """`owned` gives the reply to a read of a key that this proxy owns, or None."""
-        self._call = upstream.call
+        self._reads = reads
         self._resolve = callers.resolve_or_wait
         self._learner = learner
         self._ordered = ordered
@@ -156,7 +160,7 @@ class CachedReads:
             if self._owned is not None:
                 reply = self._owned(request)
                 if reply is not None:
-                    self._show(connection, stream_id, passage, 0, "", reply)
+                    _show(connection, stream_id, passage, 0, "", reply)
                     return
             kept, serializable = learner.ask(caller.prefix, message, connection.now)
             if kept is not None:
@@ -166,46 +170,105 @@ class CachedReads:
                 return
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
-        seen = learner.cache.newest if serializable and self._ordered else 0
-        done = partial(self._answered, connection, stream_id, head, caller, message, request, passage, seen)
-        self._call(RANGE, request, done, caller.metadata, head.timeout_s)
+        call = _Range(self._reads, connection, stream_id, head, caller, request, passage)
+        call.learner, call.message = learner, message
+        if serializable and self._ordered:
+            call.seen = learner.cache.newest
+        call.send()
 
-    def _answered(
-        self,
-        connection: ServerConnection,
-        stream_id: int,
-        head: Head,
-        caller: Caller,
-        message: bytes,
-        request: bytes,
-        passage: Passage | None,
-        seen: int,
-        code: int,
-        text: str,
-        reply: bytes,
-    ) -> None:
-        learner = self._learner
-        if code:
-            learner.on_failure(RANGE, request, code, text)
-        elif seen and header_revision(reply) < seen:
-            done = partial(self._answered, connection, stream_id, head, caller, message, request, passage, 0)
-            self._call(RANGE, linearizable(request), done, caller.metadata, head.timeout_s)
-            return
-        shown = self._show(connection, stream_id, passage, code, text, reply)
-        if shown is None:
-            return
-        is_for_all = is_anybody(caller)
-        learner.on_range(caller.prefix, message, request, reply, shown, connection.now, is_for_all=is_for_all)
 
-    @staticmethod
-    def _show(
-        connection: ServerConnection, stream_id: int, passage: Passage | None, code: int, text: str, reply: bytes
-    ) -> bytes | None:
-        """Answers the client; the reply that it gets, or None for an error."""
-        if passage is not None:
-            code, text, reply = passage.settle(code, text, reply)
+class _Range(BudgetedCall):
+    """A Range that a member answers."""
+
+    path = RANGE
+    learner: Learner
+    message: bytes
+    """The request as the client sent it."""
+    seen = 0
+    """A reply with a lower revision is stale."""
+    _pieces: ReplyPieces | None = None
+
+    def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
+        """See PIECEWISE_BYTES."""
+        self._remember(size_bytes)
+        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client)
+        self._pieces = ReplyPieces(self._passage)
+        return self._consume
+
+    def _consume(self, data: bytes | memoryview) -> None:
+        if not self._has_slot:
+            raise grpc.MessageFault(Code.CANCELLED, CANCELLED_TEXT)
+        assert self._pieces is not None
+        try:
+            self._pieces.feed(data)
+        except ApiError as error:
+            raise grpc.MessageFault(Code(error.status.code), error.status.message) from None
+
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
+        if self._pieces is not None:
+            pieces, self._pieces = self._pieces, None
+            if not self._has_slot:
+                self._defer()
+                return
+            if not code and not reply:  # else it failed, or was retried at another member and came whole
+                self._on_pieces(pieces)
+                return
+        if self.seen and not code and header_revision(reply) < self.seen:
+            self._send_linearizable()
+        elif len(reply) <= COUNTED_BYTES and not self._has_slot:
+            self._respond(code, text, reply)
+        else:
+            super().__call__(code, text, reply)
+
+    def _send_linearizable(self) -> None:
+        self.seen = 0
+        self._request = linearizable(self._request)
+        self.send()
+
+    def _respond(self, code: int, text: str, reply: bytes) -> None:
         if code:
-            connection.fail(stream_id, code, text)
-            return None
-        connection.reply(stream_id, reply)
-        return reply
+            self.learner.on_failure(RANGE, self._request, code, text)
+        caller, connection = self._caller, self._connection
+        shown = _show(connection, self._stream_id, self._passage, code, text, reply)
+        if shown is not None:
+            self.learner.on_range(
+                caller.prefix, self.message, self._request, reply, shown, connection.now, is_for_all=is_anybody(caller)
+            )
+
+    def _on_pieces(self, received: ReplyPieces) -> None:
+        try:
+            pieces = received.finish()
+        except ApiError as error:
+            self(*error.status, b"")
+            return
+        if header_revision(pieces[0]) < self.seen:
+            self._send_linearizable()
+            return
+        caller, connection, stream_id = self._caller, self._connection, self._stream_id
+        if self._passage is not None:
+            self._passage.end(0)
+        size_bytes = sum(map(len, pieces))
+        if connection_of(connection) is not None and connection.begin_reply(stream_id, size_bytes):
+            for number, piece in enumerate(pieces, 1):
+                connection.reply_piece(stream_id, memoryview(piece), number == len(pieces))
+        else:
+            connection.reply(stream_id, b"".join(pieces))
+        is_cached = is_anybody(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
+        shown = b"".join(pieces) if is_cached else b""
+        self.learner.on_range(
+            caller.prefix, self.message, self._request, pieces[0], shown, connection.now, is_for_all=is_cached
+        )
+        self._count_reply()
+
+
+def _show(
+    connection: ServerConnection, stream_id: int, passage: Passage | None, code: int, text: str, reply: bytes
+) -> bytes | None:
+    """Answers the client; the reply that it gets, or None for an error."""
+    if passage is not None:
+        code, text, reply = passage.settle(code, text, reply)
+    if code:
+        connection.fail(stream_id, code, text)
+        return None
+    connection.reply(stream_id, reply)
+    return reply

@@ -40,6 +40,7 @@ ROOT_ONLY: Final = (
 )
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 ANYBODY: Final = (
+    Op.STREAM_CREDIT,  # the front's own
     *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # they come before it is known who asks (A36, A58)
     *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # the members' own
     *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MOVE_LEADER),  # IS_ROOT was asked before

@@ -14,7 +14,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, strip_value, varint
 from kvorum.node.apply.mvcc.past import PastScan, rewind, values_of, version_at
-from kvorum.node.apply.mvcc.reading import Reading
+from kvorum.node.apply.mvcc.reading import WHOLE_BYTES, Reading
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -25,11 +25,9 @@ _VALUE: Final = RangeRequest.SortTarget.VALUE
 _NONE: Final = RangeRequest.SortOrder.NONE
 _DESCEND: Final = RangeRequest.SortOrder.DESCEND
 
-# A slice also ends after this many bytes of values: rows may be 1.5 MiB each.
-_SLICE_BYTES: Final = 2 << 20
 _CHUNK_ROWS: Final = 100
 _FEW_ROWS: Final = 16  # taken at once whatever their size is: to look at the first costs 0.7 us
-_PIECE_BYTES: Final = 1 << 20
+_PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to so many rows each is looked up alone, for the cache; above, one scan is cheaper (5 us, then 0.2 us a row).
 _LOOK_UPS: Final = 2
 
@@ -72,7 +70,9 @@ class RangeRead(Reading):
         "_output_rows",
         "_parts",
         "_past",
+        "_read_bytes",
         "_read_limit",
+        "_read_rows",
         "_request",
         "_reverse",
         "_sort_key",
@@ -95,7 +95,7 @@ class RangeRead(Reading):
         self._parts = [header]
         self._loose_bytes = 0  # of the parts, at least
         self._joined: list[bytes] = []
-        self._kept = 0
+        self._kept = self._read_rows = self._read_bytes = 0
         self._output_rows = 0
         self._past: PastScan | None = None
         self._source: Iterator[bytes] = iter(())
@@ -168,6 +168,13 @@ class RangeRead(Reading):
             rows.reverse()
         self._source = values_of(self._database, rows[: self.rows])
 
+    @property
+    def expected_bytes(self) -> int:
+        """See Reading. A scan of the history counts as large: its size is known only when most of the work is done."""
+        if self._past is not None:
+            return ALL_ROWS
+        return self._read_bytes * self.rows // (self._read_rows or 1)
+
     def step(self, rows: int) -> bytes | None:
         """Work off about `rows` rows, or 2 MiB; the RangeResponse when that was the last slice."""
         pieces = self.pieces(rows)
@@ -196,7 +203,7 @@ class RangeRead(Reading):
     def _read(self, rows: int) -> bool:
         """Read a slice, filter it, and emit it or keep it for the sort; True when all that is wanted is read."""
         slice_bytes = 0
-        while rows > 0 and slice_bytes < _SLICE_BYTES:
+        while rows > 0 and (slice_bytes < _PIECE_BYTES or self.expected_bytes <= WHOLE_BYTES):
             kvs: list[bytes] = []
             if not self._chunk_rows:  # a hundred rows may be 150 MiB: the others are taken to be as large as the first
                 kvs += islice(self._source, 1)
@@ -208,6 +215,8 @@ class RangeRead(Reading):
             rows -= len(kvs)
             chunk_bytes = sum(map(len, kvs))
             slice_bytes += chunk_bytes
+            self._read_bytes += chunk_bytes
+            self._read_rows += len(kvs)
             at_end = len(kvs) < chunk_rows
             if self._filter:
                 kvs = self._filtered(kvs)

@@ -1,12 +1,22 @@
 """Replies that take time."""
 
 from abc import ABC, abstractmethod
+from typing import Final
+
+WHOLE_BYTES: Final = 2 << 20
+"""Larger replies wait for the front's reply budget, and are sent in pieces: one of 20 MiB would hold up apply and the
+front for 10 ms each time that it is copied."""
 
 
 class Reading(ABC):
     """A reply that is worked out in slices, while others are served."""
 
     __slots__ = ()
+
+    @property
+    def expected_bytes(self) -> int:
+        """An estimate of the data that the read handles in all, from the slices so far."""
+        return 0
 
     @abstractmethod
     def step(self, rows: int) -> bytes | None:
@@ -16,6 +26,6 @@ class Reading(ABC):
         """
 
     def pieces(self, rows: int) -> list[bytes] | None:
-        """As `step`, but a large reply in pieces of about a MiB: joining 20 MiB takes several milliseconds."""
+        """As `step`, but a large reply in pieces: joining 20 MiB takes several milliseconds."""
         reply = self.step(rows)
         return None if reply is None else [reply]

@@ -18,7 +18,7 @@ from kvorum.node.front.member import (
     Limits,
     Member,
 )
-from kvorum.node.links.requests import LINEARIZABLE, READ, RECORD, Op, batches
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, batches
 from kvorum.node.links.state import StateAsks
 from kvorum.pb.health_pb2 import HealthCheckRequest
 from kvorum.pb.rpc_pb2 import (
@@ -347,7 +347,7 @@ def test_t29_a_transaction_of_ranges_needs_a_read_index_unless_all_are_serializa
     front = Front()
     request = TxnRequest(failure=[range_op(serializable=one) for one in serializable])
     assert front.call("/etcdserverpb.KV/Txn", request.SerializeToString()) == []
-    assert READ.unpack_from(front.sent[-1])[1:3] == (Op.TXN_READ, flags)
+    assert READ.unpack_from(front.sent[-1])[1:3] == (Op.TXN_READ, flags | DEFERRABLE)
 
 
 @pytest.mark.parametrize("serializable", [True, False])
@@ -355,7 +355,10 @@ def test_a_range_stream_says_whether_it_is_serializable(serializable: bool) -> N
     front = Front()
     call = kv.range_stream(front.member)(Stream(), Head())
     call.on_message(RangeRequest(key=b"k", serializable=serializable).SerializeToString())
-    assert READ.unpack_from(front.sent[-1])[1:3] == (Op.RANGE_STREAM, 0 if serializable else LINEARIZABLE)
+    assert READ.unpack_from(front.sent[-1])[1:3] == (
+        Op.RANGE_STREAM,
+        DEFERRABLE | (0 if serializable else LINEARIZABLE),
+    )
 
 
 def test_what_a_client_hides_in_a_question_does_not_travel() -> None:

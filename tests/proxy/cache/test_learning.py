@@ -40,11 +40,13 @@ from kvorum.proxy.cache.learning import Learner, header_revision, is_serializabl
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, LearningUpstream
 from kvorum.proxy.callers import Caller, Callers
+from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.wire.calls import CallHandler
 from kvorum.wire.head import Head
+from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.server_connection import ServerConnection
-from tests.fakes import Sink
+from tests.fakes import Clock, Sink
 
 
 def header(revision: int) -> ResponseHeader:
@@ -115,7 +117,9 @@ class Proxy:
         self.way = LearningUpstream(cast(Way, self.upstream), self.learner)
         self.caller = Caller("", False, (), None, None)
         self.refuse: errors.Status | None = None
-        reads = CachedReads(self.way, cast(Callers, self), self.learner, ordered=ordered)
+        clock = Clock()
+        large = LargeReads(self.way.call, cast(Callers, self), ReplyBudget(clock.call_later, clock.time))
+        reads = CachedReads(large, cast(Callers, self), self.learner, ordered=ordered)
         self.handler = reads.unary()[RANGE]
         self.connection = Connection()
         self.head = Head.__new__(Head)

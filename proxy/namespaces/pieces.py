@@ -1,0 +1,59 @@
+"""A large RangeResponse, taken out of its namespace while it arrives: to do it whole would stall all other callers.
+
+A protobuf message that is cut between top-level fields gives valid messages of the same type, and their concatenation
+means the same. So each piece is parsed and checked as a small reply is.
+"""
+
+from typing import Final
+
+from kvorum.proxy.namespaces.passage import Passage
+
+PIECE_BYTES: Final = 64 << 10
+
+_VARINT: Final = 0
+_LENGTH_DELIMITED: Final = 2
+_MAX_HEAD_BYTES: Final = 11
+"""A tag of one byte, and a varint."""
+
+
+class ReplyPieces:
+    """Collects the pieces. Without a passage they stay as they came. Both methods raise ApiError."""
+
+    def __init__(self, passage: Passage | None) -> None:
+        self._passage = passage
+        self._pieces: list[bytes] = []
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes | memoryview) -> None:
+        """The next bytes of the reply."""
+        self._buffer += data
+        if len(self._buffer) >= PIECE_BYTES:
+            self._cut(len(self._buffer) if self._passage is None else _whole_fields(self._buffer))
+
+    def finish(self) -> list[bytes]:
+        """The reply for the caller."""
+        self._cut(len(self._buffer))
+        return self._pieces
+
+    def _cut(self, size_bytes: int) -> None:
+        if size_bytes:
+            piece = bytes(memoryview(self._buffer)[:size_bytes])
+            del self._buffer[:size_bytes]
+            self._pieces.append(piece if self._passage is None else self._passage.reply(piece))
+
+
+def _whole_fields(data: bytearray) -> int:
+    """The length of the complete fields at the start. It stops at a kind of field that no RangeResponse has."""
+    end = 0
+    size = len(data)
+    while end + _MAX_HEAD_BYTES <= size and (kind := data[end] & 0x87) in (_VARINT, _LENGTH_DELIMITED):
+        at = end + 1
+        number = data[at] & 0x7F
+        while data[at] & 0x80 and at + 1 < end + _MAX_HEAD_BYTES:
+            at += 1
+            number |= (data[at] & 0x7F) << 7 * (at - end - 1)
+        after = at + 1 + (number if kind == _LENGTH_DELIMITED else 0)
+        if after > size:
+            break
+        end = after
+    return end
