@@ -26,6 +26,7 @@ class Word(IntEnum):
     LONG_BEGIN = ord("b")
     LONG_END = ord("e")
     FAILED = ord("f")
+    FATAL = ord("!")
     FINISHED = ord("x")
     RESTART = ord("n")
     STOP = ord("s")
@@ -87,6 +88,10 @@ class Lifeline:
     def failed(self, text: str) -> None:
         """Say why this process is about to end itself: the member begins a new generation."""
         self._send(Word.FAILED, text)
+
+    def fatal(self, text: str) -> None:
+        """Report an error that a new generation would meet again: the member exits."""
+        self._send(Word.FATAL, text)
 
     def finished(self, text: str) -> None:
         """Say that the work is over. The member's is when it was removed from the cluster: all stop in order, exit code

@@ -109,7 +109,9 @@ def _run_member(
     finally:
         os.close(lock_fd)
     if ending.error:
-        log.fatal("the member could not be started", error=ending.error)
+        log.fatal(
+            "the member cannot continue" if ending.had_served else "the member could not be started", error=ending.error
+        )
     return ending
 
 

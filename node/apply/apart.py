@@ -8,12 +8,14 @@ from threading import Lock
 from typing import Final
 
 from kvorum.lifeline import tie_to_parent
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
 from kvorum.node.processes.child import HeldFile
 from kvorum.spawn import ChildProcess
 
 NICENESS: Final = 10
 
 _TEXT_MAX_BYTES: Final = 2000
+_EXIT_DAMAGED: Final = 3
 
 
 class CheckpointError(Exception):
@@ -39,7 +41,7 @@ class Apart:
             os.close(write_fd)
 
     def result(self) -> bytes:
-        """What the work returned; waits for it, once. Raises CheckpointError with the reason that it gave."""
+        """What the work returned; waits for it, once. Raises ReadFailed for damage, else CheckpointError."""
         with self._answer:
             answer = self._answer.read()
         with self._lock:
@@ -48,6 +50,8 @@ class Apart:
             status = self._child.exitcode
             self._child.close()
             self._child = None
+        if status == _EXIT_DAMAGED:
+            raise ReadFailed(answer.decode("utf-8", "replace"))
         if status != 0:
             raise CheckpointError(answer.decode("utf-8", "replace") or f"the process that read it ended with {status}")
         return answer
@@ -68,5 +72,5 @@ def _run(parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[st
         except Exception as error:
             pipe.write(str(error).encode("utf-8", "backslashreplace")[:_TEXT_MAX_BYTES])
             pipe.flush()
-            os._exit(1)
+            os._exit(_EXIT_DAMAGED if is_damage(error) and "Corruption" in str(error) else 1)
         pipe.write(result)

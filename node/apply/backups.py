@@ -16,6 +16,7 @@ from kvorum.node.apply.apart import Apart, CheckpointError
 from kvorum.node.apply.backup_file import write_backup
 from kvorum.node.apply.checkpoint import Checkpointed, make_checkpoint
 from kvorum.node.apply.host import Job
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe
 from kvorum.node.apply.space import RESERVE_BYTES
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_places import BACKUP as NAME
@@ -67,7 +68,9 @@ class Backups:
         took: Callable[[float], None],
         write: Callable[[str, str], Writing] = write_apart,
         files: Files | None = None,
+        on_damage: Callable[[ReadFailed], None] = lambda _error: None,
     ) -> None:
+        self._on_damage = on_damage
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
@@ -148,6 +151,9 @@ class Backups:
             self._writing.result()
             for ask in self._asks:
                 self._files.link(path, self._place(*ask))
+        except ReadFailed as error:
+            self._on_damage(error)
+            self._failure = f"cannot make a snapshot: {describe(error)}"
         except Exception as error:  # the database names the reason in its text alone
             self._failure = f"cannot make a snapshot: {error}"
             if not self._closed:

@@ -18,6 +18,7 @@ from kvorum.node.apply.apart import CheckpointError
 from kvorum.node.apply.contents import Contents
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.mvcc.database import MIB, Cursor
+from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.space import RESERVE_BYTES
 from kvorum.node.links.frames import CHECKPOINT
 from kvorum.node.snapshot_places import OUTGOING, Files
@@ -84,6 +85,7 @@ class Checkpoints:
         self._waiting = 0  # of the ask after it; raft has forgotten any between them
         self._job: Job | None = None
         self._answer = b""
+        self._damage: ReadFailed | None = None
 
     @property
     def busy(self) -> bool:
@@ -99,11 +101,16 @@ class Checkpoints:
             self._waiting = number
 
     def poll(self) -> bytes | None:
-        """The payload of a CHECKPOINT frame, once an ask is answered. It never blocks."""
+        """The payload of a CHECKPOINT frame, once an ask is answered. It never blocks.
+
+        Raises ReadFailed if the store is corrupt: only another leader can bring the follower up to date.
+        """
         if self._job is None or self._job.is_alive():
             return None
         self._job.join()
         self._job = None
+        if self._damage is not None:
+            raise self._damage
         answer, self._answer = self._answer, b""
         waiting, self._waiting = self._waiting, 0
         if waiting:
@@ -127,6 +134,8 @@ class Checkpoints:
             self._logger.error("cannot make a snapshot for a follower", error=str(error))
             self._answer = self._failure(str(error))
             self._remove(path)
+            if isinstance(error, ReadFailed):
+                self._damage = error
             return
         self._took(self._now() - began)
         name = path.encode()

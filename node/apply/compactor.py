@@ -9,8 +9,8 @@ from typing import Final
 from kvorum.log import Logger
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.mvcc.compaction import Compaction
+from kvorum.node.apply.mvcc.errors import is_damage, is_database_error
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.space import is_no_space
 
 MOST_ROWS: Final = 100
 """A slice: a row takes about 12 us, so 1 to 2 ms."""
@@ -19,7 +19,7 @@ SLOW_S: Final = 0.004
 """A slice that takes longer (values of a mebibyte, a slow disk) is followed by one of half as many rows."""
 
 RETRY_S: Final = 1.0
-"""A slice that failed (a full disk) is tried again after this."""
+"""A slice that failed (a full or failing disk) is tried again after this."""
 
 
 class Compactor:
@@ -62,7 +62,7 @@ class Compactor:
         self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
 
     def run(self) -> None:
-        """A slice of the compaction under way, if it is time. Raises the database's error, unless the disk is full."""
+        """A slice of the compaction under way, if it is time. Raises the database's error if it is corrupt."""
         compaction = self._compaction
         started = self._now()
         if compaction.idle or started < self._next_at:
@@ -74,7 +74,7 @@ class Compactor:
         try:
             compaction.step(rows)
         except Exception as error:
-            if not is_no_space(error):
+            if not is_database_error(error) or is_damage(error):
                 raise
             self._logger.error("cannot compact the database, trying again", error=str(error))
             self._next_at = started + RETRY_S

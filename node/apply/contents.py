@@ -44,6 +44,7 @@ def _read_packed(path: str) -> bytes:
 def read_contents(path: str) -> Contents:
     """Reads here. Raises what the database raises."""
     database = Database(path, read_only=True)
+    database.verify()  # the files are sent as they are, so damage would spread to the follower
     cursor = database.position.cursor
     state: MembershipState = Membership(database.scan(TABLE, bytes((TABLE[0] + 1,)))).state()
     database.close()

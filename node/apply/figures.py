@@ -74,6 +74,8 @@ class ApplyFigures:
             "etcd_disk_backend_defrag_duration_seconds": self.defrag_s.snapshot(),
             "etcd_disk_backend_snapshot_duration_seconds": self.snapshot_s.snapshot(),
             "etcd_disk_defrag_inflight": self.defrag_inflight,
+            "etcd_debugging_auth_revision": machine.users.revision,
+            "etcd_debugging_mvcc_db_compaction_keys_total": store.compaction.deleted_versions,
             "etcd_debugging_mvcc_keys_total": len(store.keyspace.current.index),
             "etcd_debugging_mvcc_total_put_size_in_bytes": self.put_bytes,
             "etcd_debugging_mvcc_current_revision": store.revision,

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from kvorum.log import Logger
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.mvcc.database import Cursor
-from kvorum.node.apply.space import is_no_space
+from kvorum.node.apply.mvcc.errors import is_database_error
 
 FLUSH_REQUESTS: Final = 10_000
 FLUSH_BYTES: Final = 16 << 20
@@ -58,8 +58,8 @@ class Flusher:
     def tick(self, now: float, *, has_room: bool) -> int | None:
         """The raft index up to which the database is durable, if that is news; begins the next flush if it is due.
 
-        Without room none begins: a flush that fails stops all writes for seconds. Raises what a flush raised, unless
-        it was that the disk is full.
+        Without room none begins: a flush that fails stops all writes for seconds. A flush that fails with a database
+        error is retried.
         """
         thread = self._thread
         if thread is not None:
@@ -70,7 +70,7 @@ class Flusher:
         flushed, self._flushed = self._flushed, None
         error, self._error = self._error, None
         if error is not None:
-            if not is_no_space(error):
+            if not is_database_error(error):
                 raise error
             self._logger.error("cannot flush the database, trying again", error=str(error))
             self._requests += self._under_way[0]
@@ -85,13 +85,13 @@ class Flusher:
         return None if flushed is None else flushed.index
 
     def close(self) -> None:
-        """Waits for the flush under way, then flushes the rest. A full disk is no error: raft's log has everything."""
+        """Waits for the flush under way, then flushes the rest. A failure is only logged: the WAL has everything."""
         if self._thread is not None:
             self._thread.join()
             self._thread = None
         self._flush()
         if self._error is not None:
-            if not is_no_space(self._error):
+            if not is_database_error(self._error):
                 raise self._error
             self._logger.error("cannot flush the database", error=str(self._error))
 

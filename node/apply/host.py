@@ -16,6 +16,8 @@ from kvorum.log import Logger
 from kvorum.node.apply.contents import Contents, read_apart
 from kvorum.node.apply.installed import install, remove_outgoing
 from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply.mvcc import rows
+from kvorum.node.apply.mvcc.database import MIB, Database, exists
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.progress import Progress
@@ -24,6 +26,12 @@ from kvorum.node.snapshot_places import Files
 
 RETRY_S: Final = 1.0
 """A database that could not be opened for want of room on the disk is tried again after this."""
+
+PROBE_NAME: Final = "probe.sst"
+"""In the store's directory, so that the same quota applies. RocksDB ignores files without a number."""
+
+ConfirmStore = Callable[[int, int], bool]
+"""Takes the index and term of the store's cursor and waits at the start gate; False means stop."""
 
 
 class Stopped(Exception):
@@ -62,6 +70,12 @@ class Host(Protocol):
     def free_bytes(self) -> int:
         """What is left on the disk of the database."""
 
+    def probe_disk(self, size_bytes: int) -> None:
+        """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
+
+    def restart(self, reason: str) -> None:
+        """Requests a new generation."""
+
     def run_aside(self, name: str, work: Callable[[], None]) -> Job:
         """Starts work that must not hold up the turns; it handles its own exceptions."""
 
@@ -75,7 +89,15 @@ class Host(Protocol):
 class ProcessHost:
     """The surroundings of a real process."""
 
-    def __init__(self, db_path: str, snap_path: str, lifeline: Lifeline, logger: Logger) -> None:
+    def __init__(
+        self,
+        db_path: str,
+        snap_path: str,
+        lifeline: Lifeline,
+        logger: Logger,
+        confirm: ConfirmStore = lambda _index, _term: True,
+    ) -> None:
+        self._confirm = confirm
         self.now: Callable[[], float] = time.monotonic
         self.working: AbstractContextManager[None] = Progress(lifeline)
         self.beat: Callable[[float], None] = lifeline.beat
@@ -102,7 +124,9 @@ class ProcessHost:
     def _open(self, lessor: Lessor, identity: HeaderFields) -> Store:
         while True:
             try:
-                return Store.open(self._db_path, lessor, identity)
+                return self._check_and_open(lessor, identity)
+            except Stopped:
+                raise
             except Exception as error:
                 if not is_no_space(error):
                     raise CannotOpen(f"cannot open the database {self._db_path}: {error}") from error
@@ -110,6 +134,28 @@ class ProcessHost:
             select.select([self._lifeline], [], [], RETRY_S)
             if self._lifeline.stop_requested():
                 raise Stopped
+
+    def _check_and_open(self, lessor: Lessor, identity: HeaderFields) -> Store:
+        """Reads all that a start needs before opening for writing, which deletes files that the MANIFEST lacks."""
+        if not exists(self._db_path):
+            if not self._confirm(0, 0):
+                raise Stopped
+            return Store.open(self._db_path, lessor, identity)
+        database = Database(self._db_path, read_only=True)
+        try:
+            store = Store(database, lessor, identity)
+            database.verify(end=rows.CURRENT)
+            database.verify(rows.CURRENT_END, rows.HISTORY)
+            database.verify(rows.HISTORY_END, rows.VERSIONS)
+            database.verify(rows.VERSIONS_END)
+            if not self._confirm(store.cursor.index, store.cursor.term):
+                raise Stopped
+            Path(self._db_path, PROBE_NAME).unlink(missing_ok=True)
+            database.make_writable()
+        except BaseException:
+            database.close()
+            raise
+        return store
 
     def _install(self) -> int | None:
         files = Files()
@@ -126,6 +172,23 @@ class ProcessHost:
         """See Host."""
         disk = os.statvfs(self._db_path)
         return disk.f_bavail * disk.f_frsize
+
+    def probe_disk(self, size_bytes: int) -> None:
+        """See Host."""
+        path = Path(self._db_path, PROBE_NAME)
+        block = os.urandom(MIB)  # a compressing file system would not count zeros
+        try:
+            with path.open("wb") as file:
+                for _ in range(0, size_bytes, MIB):
+                    file.write(block)
+                file.flush()
+                os.fdatasync(file.fileno())
+        finally:
+            path.unlink(missing_ok=True)
+
+    def restart(self, reason: str) -> None:
+        """See Host."""
+        self._lifeline.restart(reason)
 
     def run_aside(self, name: str, work: Callable[[], None]) -> Job:
         """See Host."""

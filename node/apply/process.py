@@ -11,6 +11,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from kvorum import errors, malloc
@@ -34,13 +35,16 @@ from kvorum.node.apply.host import Host, ProcessHost, Stopped
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.lease import Lessor
 from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.maintenance.scrubber import Scrubber
+from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.errors import damage_behind, describe, is_database_error
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.own_requests import OwnRequests, split_replies
 from kvorum.node.apply.postponed import Postponed
 from kvorum.node.apply.reads import Reads
-from kvorum.node.apply.space import is_no_space, shortage
+from kvorum.node.apply.space import is_disk_full, shortage
 from kvorum.node.apply.state import state_of
 from kvorum.node.apply.times import Times
 from kvorum.node.flags.gates import LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
@@ -70,6 +74,7 @@ from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
 from kvorum.node.slow_lines import SlowLines
+from kvorum.node.start.data_check import confirm_store
 from kvorum.pb.rpc_pb2 import AlarmType
 
 TICK_S: Final = 0.5
@@ -118,6 +123,8 @@ class Apply:
         self._lessor = Lessor(checkpoints=LEASE_CHECKPOINT in config.feature_gates)
         store = self._store = host.open_store(self._lessor, HeaderFields(child.cluster_id, child.member_id, 0))
         database = store.database
+        self._health = StoreHealth(database, host, logger)
+        self._scrubber = Scrubber(database)
         self._lessor.restore(
             _table(database, lease.LEASE_TABLE),
             _table(database, lease.ATTACHED_TABLE),
@@ -215,6 +222,7 @@ class Apply:
             now=host.now,
             free_bytes=host.free_bytes,
             took=self._figures.snapshot_s.observe,
+            on_damage=self._health.on_read_error,
         )
 
     def start(self) -> None:
@@ -427,7 +435,7 @@ class Apply:
         elif kind == Kind.BACKUP_ASK:
             self._backups.ask(frame.sender, *BACKUP_ASK.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.STATE_ASK:
-            state = state_of(self._child, self._machine, self._reads, self._figures, self._times)
+            state = state_of(self._child, self._machine, self._reads, self._figures, self._times, self._health)
             self._links.send_control(frame.sender, Kind.STATE, answer(frame, state))
         elif kind == Kind.READ_INDEX:
             self._read_index.on_index(*READ_INDEX.unpack_from(data, HEADER_BYTES))
@@ -501,7 +509,7 @@ class Apply:
     def _execute(self, now: float) -> None:
         """Executes what has arrived, for one turn's time, and writes it at once.
 
-        Without room on the disk it waits, and reads go on.
+        While the database rejects writes it waits, and reads continue.
         """
         if now < self._retry_at:
             return
@@ -510,10 +518,11 @@ class Apply:
                 self._entries.run(now, now + TURN_S)
                 self._postponed.begin(now)
             began = self._now()
-            reason = self._commit()
-            if reason is not None:
+            error = self._commit()
+            if error is not None:
                 self._retry_at = now + RETRY_S
-                self._raise_no_space(reason)
+                if is_disk_full(error):
+                    self._raise_no_space(str(error))
                 return
             took_s = self._now() - began
         self._send_replies()
@@ -536,16 +545,16 @@ class Apply:
         self._figures.on_events(events)
         self._feed.on_revisions(events, with_prev=True)
 
-    def _commit(self) -> str | None:
-        """Writes what was executed. Without room for it nothing is lost, and the database's words are returned."""
+    def _commit(self) -> Exception | None:
+        """Writes what was executed. Returns the database's error; nothing is lost then."""
         try:
             self._store.commit(self._machine.cursor)
         except Exception as error:
-            if not is_no_space(error):
+            if not is_database_error(error):
                 raise
             self._postponed.wrote(everything=False)
             self._logger.error("cannot write to the database, trying again", error=str(error))
-            return str(error)
+            return error
         self._postponed.wrote(everything=True)
         return None
 
@@ -583,6 +592,8 @@ class Apply:
     # by the clock
 
     def _tick(self, now: float) -> None:
+        self._health.tick(now)
+        self._scrubber.step()
         if not self._serving:
             return
         self._own.compact(self._store.revision, now, leads=self._leadership.is_primary)
@@ -633,6 +644,16 @@ def _table(database: Database, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 def main(child: ChildContext) -> None:
     """Runs the apply process until the supervisor says stop."""
+    try:
+        _run(child)
+    except Exception as error:
+        damage = damage_behind(error)
+        if damage is not None:
+            child.lifeline.fatal(f"{child.config.db_path}: {describe(damage)}")
+        raise
+
+
+def _run(child: ChildContext) -> None:
     malloc.keep_large_buffers()
     sys.setswitchinterval(THREAD_SWITCH_S)
     logger = Logger.open(child.config.log)
@@ -640,7 +661,7 @@ def main(child: ChildContext) -> None:
     links = Links(child.run_dir, Process.APPLY, [Process.RAFT, Process.WATCH, *fronts])
     try:
         config = child.config
-        host = ProcessHost(config.db_path, config.snap_path, child.lifeline, logger)
+        host = ProcessHost(config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child))
         apply = Apply(child, links, logger, host)
     except Stopped:
         links.close()

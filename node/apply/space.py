@@ -9,15 +9,21 @@ MIB: Final = 1 << 20
 RESERVE_BYTES: Final = 16 * MIB
 """What the disk must still have beyond what memory holds for it, so that an alarm comes before writes fail."""
 
-_NO_SPACE: Final = ("No space left on device", "Disk quota exceeded")
+_DISK_FULL: Final = "No space left on device"
+_NO_SPACE: Final = (_DISK_FULL, "Disk quota exceeded")
 
 
 def is_no_space(error: Exception) -> bool:
-    """Whether the database could not write for want of room: it goes on by itself once there is some.
+    """Whether the database could not write because the disk or the file system quota is full.
 
     rocksdict raises plain Exceptions and names the reason in their text alone.
     """
     return type(error) is Exception and any(text in str(error) for text in _NO_SPACE)
+
+
+def is_disk_full(error: Exception) -> bool:
+    """Whether it is ENOSPC, the only error after which RocksDB resumes without being reopened."""
+    return type(error) is Exception and _DISK_FULL in str(error)
 
 
 def shortage(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushed_bytes: int) -> str | None:

@@ -7,13 +7,14 @@ from typing import Any
 from kvorum.node.apply import alarms
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.reads import Reads
 from kvorum.node.apply.times import Times
 from kvorum.node.processes.child import ChildContext
 
 
 def state_of(
-    child: ChildContext, machine: Machine, reads: Reads, figures: ApplyFigures, times: Times
+    child: ChildContext, machine: Machine, reads: Reads, figures: ApplyFigures, times: Times, health: StoreHealth
 ) -> dict[str, Any]:
     """The answer to a STATE_ASK."""
     store, membership = machine.store, machine.membership
@@ -34,11 +35,14 @@ def state_of(
         "downgrade_target": membership.downgrade_target,
         "alarms": [alarms.describe(alarm) for alarm in active],
         "alarm_types": [alarm.alarm for alarm in active],
+        "storage_damage": health.damage,
+        "storage_error": health.error,
         "compaction_hashes": [tuple(found) for found in store.compaction.hashes],
         "metrics": {
             **figures.snapshot(store, machine, reads.read_index, quota_bytes),
             **times.snapshot(),
             "etcd_mvcc_db_open_read_transactions": reads.open_reads,
+            "kvorum_store_failing": int(bool(health.damage or health.error)),
             "etcd_debugging_server_alarms": alarms.figure(active),
         },
     }

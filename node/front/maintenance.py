@@ -16,7 +16,7 @@ from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, gu
 from kvorum.node.front.slow_calls import STATUS
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import Op
-from kvorum.node.links.state import StateAsks, States
+from kvorum.node.links.state import StateAsks, States, storage_errors
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     DefragmentRequest,
@@ -120,4 +120,5 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     if not raft["leader"]:
         response.errors.append(errors.NO_LEADER.message)
     response.errors.extend(apply["alarms"])
+    response.errors.extend(filter(None, storage_errors(raft, apply)))
     return response.SerializeToString()

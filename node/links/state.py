@@ -60,3 +60,11 @@ class StateAsks:
 def answer(frame: Frame, state: dict[str, Any]) -> bytes:
     """The payload of the STATE frame that answers an ask."""
     return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_ASK.size] + orjson.dumps(state)
+
+
+def storage_errors(*states: dict[str, Any]) -> tuple[str, str]:
+    """The damage and the current storage errors that these processes report; each is empty if there is none."""
+    damage, error = (
+        "; ".join(state[key] for state in states if state.get(key)) for key in ("storage_damage", "storage_error")
+    )
+    return damage, error

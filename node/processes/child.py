@@ -94,10 +94,12 @@ class ChildContext:
     founding: bytes = b""
     remotes: tuple[tuple[int, tuple[str, ...]], ...] = ()
     indexes: SharedIndexes = field(default_factory=SharedIndexes)  # the same for all processes of a generation
+    start_gate: list[int] = field(default_factory=list)
+    """In raft and apply, the socket of `kvorum.node.start.data_check`, until the process has passed the gate."""
 
     def fds(self, run_dir: SocketDir | None) -> list[int]:
         """The open files that it needs of its supervisor's."""
-        fds = [self.lock.fd, self.lifeline.fileno(), *(listener.fd for listener in self.listeners)]
+        fds = [self.lock.fd, self.lifeline.fileno(), *self.start_gate, *(listener.fd for listener in self.listeners)]
         return fds if run_dir is None else [*fds, *run_dir.inherited_fds]
 
     @property

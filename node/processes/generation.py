@@ -54,6 +54,7 @@ class Generation:
         self._silence_limit_s = silence_limit_s
         self.state = GenerationState.STARTING
         self.failed_child = ""
+        self.is_fatal = False
         self.reason = ""
         """Why it failed, finished or is to be followed by another, in words for the log."""
 
@@ -75,6 +76,9 @@ class Generation:
                 child.long_operation = ""
             case Word.FAILED:
                 child.last_error = text
+            case Word.FATAL:
+                self.is_fatal = True
+                self.fail(name, text)
             case Word.FINISHED:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):
                     self.state, self.reason = GenerationState.FINISHED, text

@@ -52,6 +52,7 @@ class Ending(NamedTuple):
     signal: int | None
     code: int = 0
     error: str = ""
+    had_served: bool = False
 
 
 @dataclass(slots=True)
@@ -103,6 +104,7 @@ class Supervisor:
         self._silence_limit_s = silence_limit_s
         self._stop_limit_s = stop_limit_s
         self._indexes = SharedIndexes()  # of this generation
+        self._start_gate: dict[Role, socket.socket] = {}  # kept open, so that neither side sees the other exit
         self._children: list[_Running] = []
         self._signal: int | None = None
         self._signal_fd = -1
@@ -175,7 +177,7 @@ class Supervisor:
                 wait_s = restarts.after_request(lived_s)
                 self._log.info("all processes are started again", reason=generation.reason, generation=number)
             else:
-                wait_s = restarts.after_failure(was_ready, lived_s)
+                wait_s = None if generation.is_fatal else restarts.after_failure(was_ready, lived_s)
                 again = "a process of the member failed; all are started again"
                 self._log.error(
                     again if wait_s is not None else "the member failed",
@@ -185,13 +187,15 @@ class Supervisor:
                     was_ready=was_ready,
                 )
             if wait_s is None:
-                return Ending(None, 1, f"{generation.failed_child}: {generation.reason}")
+                return Ending(None, 1, f"{generation.failed_child}: {generation.reason}", self._served)
             if self._wait_for_signal(wait_s):
                 return Ending(self._signal)
 
     def _start(self, run_dir: SocketDir, now_s: float) -> Generation:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
         self._indexes = SharedIndexes()
+        ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._start_gate = {Role.APPLY: ends[0], Role.RAFT: ends[1]}
         places = [
             (role, index)
             for role in self._entries
@@ -227,6 +231,7 @@ class Supervisor:
                 founding=self._founding,
                 remotes=self._remotes,
                 indexes=self._indexes,
+                start_gate=[self._start_gate[role].fileno()] if role in self._start_gate else [],
             )
             process = ForkedProcess(run_child, (child, entry), child.title, child.fds(run_dir))
             try:
@@ -342,6 +347,7 @@ class Supervisor:
             "advertise_client_urls": [str(url) for url in config.advertise_client_urls],
         }
         self._on_stopping()
+        _release(self._client_listeners)
         self._log.info("closing etcd server", **fields)
         failed = generation.state is GenerationState.FAILED
         until_s = time.monotonic() + (0 if failed else self._stop_limit_s)
@@ -369,6 +375,8 @@ class Supervisor:
             child.process.close()
             child.line.close()
         self._children.clear()
+        while self._start_gate:
+            self._start_gate.popitem()[1].close()
 
     def _unregister(self, child: _Running) -> None:
         child.alive = False
@@ -396,6 +404,15 @@ def _load(entry: str) -> None:
 
 def _name(role: Role, index: int) -> str:
     return f"front{index}" if role is Role.FRONT else str(role)
+
+
+def _release(listeners: Sequence[Listener]) -> None:
+    """Drop this process's reference to the sockets, so that connections are refused once the fronts close theirs.
+    Otherwise clients of a stopping member wait in the backlog. The descriptors stay valid for their owner to close."""
+    null = os.open(os.devnull, os.O_RDONLY)
+    for listener in listeners:
+        os.dup2(null, listener.fd, inheritable=False)
+    os.close(null)
 
 
 def _tell_stop(line: socket.socket) -> None:

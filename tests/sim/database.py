@@ -183,6 +183,9 @@ class SimulatedDatabase(Database):
                 del view.rows[row]
                 del view.keys[bisect_left(view.keys, row)]
 
+    def check_writable(self) -> None:
+        assert not self.closed
+
     def flush(self) -> Cursor:
         if self._disk is not None:
             self._disk.before_write()

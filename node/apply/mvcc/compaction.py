@@ -12,6 +12,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.hashing import HashRun, KeyValueHash
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.rows import (
@@ -56,6 +57,7 @@ class Compaction:
         self._hash_run: HashRun | None = None
         self._position: bytes | None = None
         self._hashes: list[KeyValueHash] = []
+        self.deleted_versions = 0
         if self.compacted_revision > self.finished_revision:
             # An interrupted compaction leaves no hash (H9).
             self._waiting.append(_Target(self.compacted_revision, self.finished_revision, hashed=False))
@@ -96,8 +98,12 @@ class Compaction:
         if target.hashed and self._position is None:
             if self._hash_run is None:
                 self._hash_run = HashRun(self._database, target.revision, target.compacted_before)
-            if not self._hash_run.step(rows):
-                return False
+            try:
+                if not self._hash_run.step(rows):
+                    return False
+            except ReadFailed:
+                self._hash_run = None  # its scan cannot be resumed
+                raise
         if self._position is None:
             # Rows at the finished revision, too: a tombstone there was kept until now.
             self._position = history_from(max(self.finished_revision, 0))
@@ -143,6 +149,7 @@ class Compaction:
             deleted[COMPACTION_FINISHED] = _FINISHED.pack(self.finished_revision, self.freed_bytes + freed_bytes)
             database.write_apart(deleted.items())
             self.freed_bytes += freed_bytes
+            self.deleted_versions += sum(gone.startswith(HISTORY) for gone in deleted)
         self._position = row + b"\0" if row else self._position
         return walked < count
 

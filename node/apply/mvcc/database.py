@@ -3,13 +3,18 @@
 Writes gather in `pending`, a dict of rows, and reach RocksDB in one atomic write together with the cursor. RocksDB's
 own log is off: after a crash the data and the cursor are a prefix of what was written, and raft sends the rest again.
 A failed write consumes RocksDB's WriteBatch but not `pending`, so it can be repeated.
+
+A RocksDB iterator that meets an error just becomes invalid, as at the end of its range; only `status()` tells the two
+apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan here uses the raw iterator. All reads
+raise `ReadFailed`, and a scan that has raised must not be resumed.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from operator import itemgetter
+from pathlib import Path
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from rocksdict import (
     AccessType,
@@ -25,11 +30,15 @@ from rocksdict import (
     WriteOptions,
 )
 
+from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.rows import CURSOR
 
-T = TypeVar("T")
-
 MIB: Final = 1 << 20
+
+BLOCK_CACHE_BYTES: Final = 32 * MIB
+
+ROWS_END: Final = b"\xff"
+"""Greater than every row of every table."""
 
 USERS_FORMAT: Final = 2
 FORMAT: Final = USERS_FORMAT
@@ -38,6 +47,8 @@ FORMAT: Final = USERS_FORMAT
 A store names the least format that covers what it holds. So members of two releases can share it, and the older one can
 take it back, until something is used that the older does not know.
 """
+
+_BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 
 _CURSOR: Final = Struct(">QQQqQ")
 """Of format 1. A later one appends its number, which releases that do not know it cannot read."""
@@ -64,13 +75,13 @@ class Position(NamedTuple):
     row_bytes: int  # keys and values of all rows that requests added, less those they replaced
 
 
-def _options() -> Options:
+def _options(*, create: bool) -> Options:
     """RocksDB's settings. With a million keys of 256 bytes they make 700 MiB of files and 220 MiB resident after all
     were written; a fresh process opens the store in 0.6 s and holds 65 MiB, most of it the index of keys."""
     options = Options(raw_mode=True)
-    options.create_if_missing(True)
+    options.create_if_missing(create)
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(32 * MIB))
+    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
     table.set_block_size(8 * 1024)
     table.set_bloom_filter(10, False)
     table.set_format_version(5)
@@ -90,15 +101,56 @@ def _options() -> Options:
     return options
 
 
+def exists(path: str) -> bool:
+    """Whether there is a database at `path`. Raises ReadFailed for data files without `CURRENT`: RocksDB would create
+    an empty database there and delete them."""
+    directory = Path(path)
+    if (directory / "CURRENT").exists():
+        return True
+    if directory.exists() and any(file.suffix == ".sst" for file in directory.iterdir()):
+        raise ReadFailed(f"Corruption: {directory / 'CURRENT'} is missing")
+    return False
+
+
+def _open(path: str, *, read_only: bool) -> Rdict:
+    options = _options(create=not exists(path))
+    access = AccessType.read_only() if read_only else AccessType.read_write()
+    # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
+    return Rdict(path, options, column_families={"default": options}, access_type=access)
+
+
+class Seeker:
+    """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error."""
+
+    __slots__ = ("_check", "_rows", "key", "next", "prev", "seek", "seek_for_prev", "value")
+
+    def __init__(self, rows: RdictIter, check: Callable[[RdictIter], None]) -> None:
+        self._rows = rows
+        self._check = check
+        self.seek, self.seek_for_prev = rows.seek, rows.seek_for_prev
+        self.next, self.prev = rows.next, rows.prev
+        self.key, self.value = rows.key, rows.value
+
+    def valid(self) -> bool:
+        """Whether the iterator is at a row."""
+        if self._rows.valid():
+            return True
+        self._check(self._rows)
+        return False
+
+
 class Database:
     """RocksDB opened at `path`, raising the database's own exception where it cannot be.
 
-    `read_only` changes no file there.
+    `read_only` changes no file of RocksDB's; rocksdict still rewrites its own `rocksdict-config.json`.
     """
 
+    on_read_error: Callable[[ReadFailed], None] | None = None
+    """Called with every read error before it is raised."""
+
     def __init__(self, path: str, *, read_only: bool = False) -> None:
-        access = AccessType.read_only() if read_only else AccessType.read_write()
-        self._db = Rdict(path, _options(), access_type=access)
+        self._path = path
+        self._db = _open(path, read_only=read_only)
         self._read_options = ReadOptions()
         # The stub declares `disable_wal` a method; it is a property.
         self._write_options = WriteOptions()
@@ -106,9 +158,14 @@ class Database:
         self.pending: dict[bytes, bytes | None] = {}
         try:
             self.position = self._load_position()
-        except NewerFormat:
+        except (NewerFormat, ReadFailed):
             self._db.close()
             raise
+
+    def make_writable(self) -> None:
+        """Reopen a read-only database for writing. After an error it is still open for reading."""
+        read_only, self._db = self._db, _open(self._path, read_only=False)
+        read_only.close()
 
     def _load_position(self) -> Position:
         row = self.get(CURSOR)
@@ -140,51 +197,101 @@ class Database:
         """The value of a row as the batch being built leaves it; None when there is none."""
         if row in self.pending:
             return self.pending[row]
-        value: bytes | None = self._db.get(row)
+        try:
+            value: bytes | None = self._db.get(row)
+        except Exception as error:
+            raise self._read_failed(error) from None
         return value
 
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
         """The values of many rows, in order. In key order and close together they cost 1.3 us each, not 3.8."""
-        values = cast(list[bytes | None], self._db.get(cast(Any, rows)))
+        try:
+            values = cast(list[bytes | None], self._db.get(cast(Any, rows)))
+        except Exception as error:
+            raise self._read_failed(error) from None
         if self.pending:
             pending = self.pending
             return [pending.get(row, value) for row, value in zip(rows, values, strict=True)]
         return values
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Rows of [start, end) in order, as they stand now: later writes do not show. 0.35 us a row."""
+        """Rows of [start, end) in order, as they stand now: later writes do not show. 0.4 us a row."""
         rows = self.committed(start, end)
         changed = sorted(item for item in self.pending.items() if start <= item[0] < end)
         return overlay(rows, changed) if changed else rows
 
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """As `scan`, the values alone: 0.2 us a row."""
+        """As `scan`, the values alone: 0.3 us a row."""
         if any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))
         options = _up_to(end)
-        return _holding(options, self._db.values(from_key=start, read_opt=options))
+        return self._column(self._db.iter(options), RdictIter.value, start, options)
 
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, from the last row to the first."""
-        # Bounds of rocksdict do not work downwards.
-        rows = _down_to(start, end, cast(Iterator[tuple[bytes, bytes]], self._db.items(backwards=True, from_key=end)))
+        rows = self._items_back(self._db.iter(self._read_options), start, end)
         changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
         return overlay(rows, changed, back=True) if changed else rows
 
     def committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, without the batch being built."""
         options = _up_to(end)
-        rows = self._db.items(from_key=start, read_opt=options)
-        return _holding(options, cast(Iterator[tuple[bytes, bytes]], rows))
+        return self._items(self._db.iter(options), start, options)
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """The committed rows of [start, end), without values: 0.15 us a row."""
+        """The committed rows of [start, end), without values: 0.2 us a row."""
         options = _up_to(end)
-        return _holding(options, cast(Iterator[bytes], self._db.keys(from_key=start, read_opt=options)))
+        return self._column(self._db.iter(options), RdictIter.key, start, options)
 
-    def seeker(self) -> RdictIter:
+    def verify(self, start: bytes = b"", end: bytes = ROWS_END) -> None:
+        """Read [start, end), which checks the checksum of every block."""
+        for _ in self.keys(start, end):
+            pass
+
+    def seeker(self) -> Seeker:
         """A raw iterator over what is committed now. Let go of it soon: it holds files, and the lock after close."""
-        return self._db.iter(self._read_options)
+        return Seeker(self._db.iter(self._read_options), self._check)
+
+    # The callers create the iterators, which fixes their view before the first row is taken. An iterator points into
+    # its ReadOptions for the upper bound without holding a reference, so `_options` keeps them alive.
+
+    def _items(self, rows: RdictIter, start: bytes, _options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
+        rows.seek(start)
+        while (row := rows.key()) is not None:
+            yield row, rows.value()
+            rows.next()
+        self._check(rows)
+
+    def _column(
+        self, rows: RdictIter, read: Callable[[RdictIter], bytes | None], start: bytes, _options: ReadOptions
+    ) -> Iterator[bytes]:
+        rows.seek(start)
+        while (found := read(rows)) is not None:
+            yield found
+            rows.next()
+        self._check(rows)
+
+    def _items_back(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        rows.seek_for_prev(end)  # rocksdict's bounds do not work downwards
+        while (row := rows.key()) is not None and row >= start:
+            if row != end:
+                yield row, rows.value()
+            rows.prev()
+        self._check(rows)
+
+    def _check(self, rows: RdictIter) -> None:
+        try:
+            rows.status()
+        except Exception as error:
+            raise self._read_failed(error) from None
+
+    def _read_failed(self, error: Exception) -> Exception:
+        if type(error) is not Exception:
+            return error
+        failed = ReadFailed(str(error))
+        if self.on_read_error is not None:
+            self.on_read_error(failed)
+        return failed
 
     # --- writing -----------------------------------------------------------------------------------------------------
 
@@ -212,6 +319,11 @@ class Database:
                 put(row, value)
         self._db.write(batch, self._write_options)
 
+    def check_writable(self) -> None:
+        """Raise the error of a background flush or compaction that makes RocksDB reject writes."""
+        if self._property(_BACKGROUND_ERRORS):
+            self._write(())
+
     def flush(self) -> Cursor:
         """Make everything committed durable; returns the cursor that is durable then.
 
@@ -227,7 +339,11 @@ class Database:
 
     def defragment(self, start: bytes | None = None, end: bytes | None = None) -> None:
         """Rewrite the files of [start, end), dropping what is deleted. Long: call it from a thread of its own."""
-        self._db.compact_range(start, end)
+        errors = self._property(_BACKGROUND_ERRORS)
+        self._db.compact_range(start, end)  # RocksDB's C API drops the status
+        self.check_writable()
+        if self._property(_BACKGROUND_ERRORS) > errors:
+            raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
 
     # --- figures -----------------------------------------------------------------------------------------------------
 
@@ -255,24 +371,6 @@ def _up_to(end: bytes) -> ReadOptions:
     options = ReadOptions()
     options.set_iterate_upper_bound(end)
     return options
-
-
-def _holding(options: ReadOptions, rows: Iterator[T]) -> Iterator[T]:
-    """`rows`, with the options they read under kept alive.
-
-    A rocksdict iterator points into its ReadOptions for the bound and does not hold them: once they are gone it ends
-    at whatever the next bound is, without an error.
-    """
-    yield from rows
-    del options
-
-
-def _down_to(start: bytes, end: bytes, rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    for row in rows:
-        if row[0] < start:
-            return
-        if row[0] != end:
-            yield row
 
 
 def overlay(

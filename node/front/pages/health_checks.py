@@ -28,6 +28,9 @@ class MemberProbes(Protocol):
     def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
         """The types of the alarms that are active, or None when they cannot be told."""
 
+    def storage(self, done: Callable[[str, str], None]) -> None:
+        """Reports the store's damage, and any current error of the store or the WAL; each is empty if there is none."""
+
     def has_leader(self) -> bool:
         """Whether the member knows a leader."""
 
@@ -100,6 +103,13 @@ class HealthChecks:
             if not serializable and not self._probes.has_leader():
                 once("RAFT NO LEADER")
             else:
+                self._probes.storage(on_storage)
+
+        def on_storage(damage: str, error: str) -> None:
+            # The serializable form serves as a liveness probe, and a restart does not help a full or hung disk.
+            if damage or (error and not serializable):
+                once(f"STORAGE ERROR:{damage or error}")
+            else:
                 self._probes.range(serializable, on_range)
 
         self._probes.alarms(on_alarms)
@@ -127,7 +137,7 @@ class HealthChecks:
             case Check.SERIALIZABLE_READ:
                 self._probes.range(True, done)
             case Check.LINEARIZABLE_READ:
-                self._probes.range(False, done)
+                self._probes.storage(lambda _damage, error: done(error) if error else self._probes.range(False, done))
             case Check.NON_LEARNER:
                 done("not supported for learner" if self._probes.is_learner() else None)
             case Check.DATA_CORRUPTION:
@@ -135,7 +145,9 @@ class HealthChecks:
                 def on_alarms(alarms: Sequence[int] | None) -> None:
                     if alarms is None:
                         done(TIMED_OUT)
+                    elif AlarmType.CORRUPT in alarms:
+                        done("alarm activated: CORRUPT")
                     else:
-                        done("alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms else None)
+                        self._probes.storage(lambda damage, _error: done(damage or None))
 
                 self._probes.alarms(on_alarms)

@@ -10,7 +10,7 @@ from kvorum.node.front.member import Member
 from kvorum.node.front.pages.health_checks import Done
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import OWN, Op
-from kvorum.node.links.state import StateAsks, States
+from kvorum.node.links.state import StateAsks, States, storage_errors
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -82,6 +82,17 @@ class MemberPages:
             done(None if apply is None else apply["alarm_types"])
 
         self._states.ask({Process.APPLY}, on_states)
+
+    def storage(self, done: Callable[[str, str], None]) -> None:
+        """See Probes."""
+
+        def on_states(states: States) -> None:
+            damage, error = storage_errors(*states.values())
+            if Process.RAFT not in states:
+                error = error or "the raft process does not respond; a WAL sync may hang"
+            done(damage, error)
+
+        self._states.ask({Process.RAFT, Process.APPLY}, on_states)
 
     def has_leader(self) -> bool:
         """See Probes."""

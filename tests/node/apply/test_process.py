@@ -152,8 +152,8 @@ def test_a_failed_write_is_repeated_after_a_while_only(apply: ApplyUnderTest, wr
     assert 0 < apply.apply.patience_s() <= process.TICK_S
 
 
-@pytest.mark.parametrize("error", [Exception("Corruption: block checksum mismatch"), OSError("other")])
-def test_another_failure_of_the_database_ends_the_process(
+@pytest.mark.parametrize("error", [OSError("other")])
+def test_an_error_that_is_not_the_database_s_ends_the_process(
     apply: ApplyUnderTest, writes: FailingWrites, error: Exception
 ) -> None:
     apply.lead()
@@ -328,13 +328,14 @@ def test_a_flush_begins_after_enough_requests_and_its_index_is_told_when_it_is_o
     assert [flushed(flusher, 0), flushed(flusher, 0), flushed(flusher, 0)] == [None, 7, None]
 
 
-def test_no_flush_begins_without_room_and_a_failed_one_is_tried_again() -> None:
+@pytest.mark.parametrize("error", [FULL, "IO error: Input/output error"])
+def test_no_flush_begins_without_room_and_a_failed_one_is_tried_again(error: str) -> None:
     database, log = FakeDatabase(), Lines()
     flusher = Flusher(database, log.logger, run_at_once)
     database.index = 7
     flusher.wrote(FLUSH_REQUESTS, 0)
     assert [flushed(flusher, 0, has_room=False), flushed(flusher, 0, has_room=False)] == [None, None]
-    database.error = Exception(FULL)
+    database.error = Exception(error)
     assert [flushed(flusher, 0), flushed(flusher, 1)] == [None, None]
     assert log.has("cannot flush the database")
     database.error = None
@@ -342,13 +343,13 @@ def test_no_flush_begins_without_room_and_a_failed_one_is_tried_again() -> None:
     assert [flushed(flusher, 7), flushed(flusher, 7)] == [None, 7]
 
 
-def test_another_failure_of_a_flush_ends_the_process() -> None:
+def test_a_bug_in_a_flush_ends_the_process() -> None:
     database = FakeDatabase()
     flusher = Flusher(database, Lines().logger, run_at_once)
-    database.error = Exception("IO error: Input/output error")
+    database.error = ValueError("a bug")
     flusher.wrote(FLUSH_REQUESTS, 0)
     assert flushed(flusher, 0) is None
-    with pytest.raises(Exception, match="Input/output error"):
+    with pytest.raises(ValueError, match="a bug"):
         flushed(flusher, 0)
 
 

@@ -30,6 +30,7 @@ class FakeMember:
     def __init__(self) -> None:
         self.active: Sequence[int] | None = ()
         self.leader = True
+        self.storage_errors = ("", "")
         self.learner = False
         self.read_errors: dict[bool, str] = {}
         self.silent: set[str] = set()
@@ -54,6 +55,9 @@ class FakeMember:
         self.probed.append("alarms")
         if "alarms" not in self.silent:
             done(self.active)
+
+    def storage(self, done) -> None:
+        done(*self.storage_errors)
 
     def has_leader(self) -> bool:
         return self.leader
@@ -420,3 +424,17 @@ def test_ht23_a_metrics_listener(world: World, path: str, status: int) -> None:
 
 def test_ht24_health_and_metrics_are_on_the_client_listener_too(world: World) -> None:
     assert [world.ask(path).status for path in ("/metrics", "/health")] == [200, 200]
+
+
+@pytest.mark.parametrize(
+    ("errors", "failing"),
+    [
+        (("7.sst", ""), {"/health", "/health?serializable=true", "/readyz", "/readyz/data_corruption"}),
+        (("", "7.sst"), {"/health", "/readyz"}),
+    ],
+)
+def test_storage_errors_fail_readiness_but_not_liveness(world: World, errors, failing) -> None:
+    world.member.storage_errors = errors
+    for target in ("/health", "/health?serializable=true", "/readyz", "/readyz/data_corruption", "/livez"):
+        exchange = world.ask(target)
+        assert (exchange.status, b"7.sst" in exchange.reply) == ((503, True) if target in failing else (200, False))

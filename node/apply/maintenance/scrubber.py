@@ -1,0 +1,38 @@
+"""Reads the store's history once after each start, so that damage shows in health before a client needs those rows."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvorum.node.apply.mvcc.database import MIB, Database
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
+from kvorum.node.apply.mvcc.rows import HISTORY, VERSIONS, VERSIONS_END, history_from
+
+SLICE_BYTES: Final = 2 * MIB
+ROW_BYTES: Final = 300
+"""A slice ends when its values, plus `ROW_BYTES` for each row, reach `SLICE_BYTES`: about 3 ms."""
+
+
+class Scrubber:
+    """One pass. The start itself has read the other tables; the database reports errors to health."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        # Not the history written since the start: under load the pass would never end.
+        self._ranges = [(VERSIONS, VERSIONS_END), (HISTORY, history_from(database.position.revision + 1))]
+
+    def step(self) -> None:
+        """Reads a slice. After an I/O error the next call retries it; damage ends the pass."""
+        size_bytes = 0
+        try:
+            while self._ranges:
+                start, end = self._ranges[-1]
+                for row, value in self._database.committed(start, end):
+                    if size_bytes >= SLICE_BYTES:
+                        self._ranges[-1] = (row, end)
+                        return
+                    size_bytes += len(value) + ROW_BYTES
+                self._ranges.pop()
+        except ReadFailed as error:
+            if is_damage(error):
+                self._ranges.clear()

@@ -1,0 +1,109 @@
+"""Tracks the store's errors for the health endpoints, and recovers from those that make RocksDB reject writes.
+
+Damage is local to this member, so it raises no CORRUPT alarm, which would stop writes in the whole cluster.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvorum.log import Logger
+from kvorum.node.apply.host import Host, Job
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.errors import describe, is_damage, is_database_error
+from kvorum.node.apply.space import RESERVE_BYTES, is_disk_full
+
+READ_ERROR_S: Final = 10.0
+"""An I/O error of a read fails the health checks for this long."""
+
+PROBE_S: Final = 3.0
+"""While RocksDB rejects writes, the disk is probed at this interval."""
+
+RESUME_S: Final = 30.0
+"""After ENOSPC, RocksDB gets this long from the return of free space to resume, before it is reopened."""
+
+
+class StoreHealth:
+    """The state of one database. `damage` lasts until the process exits; `error` is what may still clear."""
+
+    def __init__(self, database: Database, host: Host, logger: Logger) -> None:
+        self._database = database
+        self._host = host
+        self._logger = logger
+        self.damage = ""
+        self._read_error = ""
+        self._read_error_until = 0.0
+        self._write_error = ""
+        self._probe_at = 0.0
+        self._probe: Job | None = None
+        self._disk_accepts_writes = False
+        database.on_read_error = self.on_read_error
+
+    @property
+    def error(self) -> str:
+        """Why the store cannot be written or read at the moment; empty if it can."""
+        return self._write_error or self._read_error
+
+    def on_read_error(self, error: Exception) -> None:
+        """A read failed."""
+        if is_damage(error):
+            self._on_damage(error)
+            return
+        if not self._read_error:
+            self._logger.error("cannot read the store", error=str(error))
+        self._read_error_until = self._host.now() + READ_ERROR_S
+        self._read_error = describe(error)
+
+    def tick(self, now: float) -> None:
+        """Polls for background errors. Raises the database's error when damage blocks all writes."""
+        if now >= self._read_error_until:
+            self._read_error = ""
+        try:
+            self._database.check_writable()
+        except Exception as error:
+            if not is_database_error(error):
+                raise
+            self._on_write_error(error, now)
+        else:
+            if self._write_error:
+                self._write_error = ""
+                self._logger.info("the store accepts writes again")
+
+    def _on_damage(self, error: Exception) -> None:
+        if not self.damage:
+            self.damage = describe(error)
+            self._logger.error("the store is corrupt", error=self.damage)
+
+    def _on_write_error(self, error: Exception, now: float) -> None:
+        delay_s = RESUME_S if is_disk_full(error) else PROBE_S
+        if not self._write_error:
+            self._write_error = describe(error)
+            self._probe_at = now + delay_s
+            self._disk_accepts_writes = False
+            self._logger.error("the store rejects writes", error=str(error))
+        if is_damage(error):
+            self._on_damage(error)
+            if now >= self._probe_at:  # not immediately: a defragmentation that found it responds first
+                raise error
+        elif self._probe is None or not self._probe.is_alive():
+            self._recover(now, delay_s)
+
+    def _recover(self, now: float, delay_s: float) -> None:
+        """Reopening drops the memtables, so it takes a new generation, which replays them from the WAL."""
+        needed_bytes = self._database.unflushed_bytes + RESERVE_BYTES
+        if self._disk_accepts_writes:
+            self._disk_accepts_writes = False
+            self._host.restart(f"the disk accepts writes again; reopening the store ({self._write_error})")
+        elif self._host.free_bytes() < needed_bytes + RESERVE_BYTES:
+            self._probe_at = now + delay_s
+        elif now >= self._probe_at:
+            self._probe_at = now + delay_s
+            self._probe = self._host.run_aside("disk-probe", lambda: self._run_probe(needed_bytes))
+
+    def _run_probe(self, size_bytes: int) -> None:
+        try:
+            self._host.probe_disk(size_bytes)
+        except OSError as error:
+            self._logger.warn("the disk still rejects writes", error=str(error))
+        else:
+            self._disk_accepts_writes = True

@@ -1,0 +1,50 @@
+"""Errors of the database. rocksdict raises plain `Exception`s, so only their text identifies the cause."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvorum.errors import Code, Status
+
+REMEDY: Final = (
+    "replace this member (remove it from the cluster, delete its data directory and add it again), "
+    "or restore a snapshot"
+)
+
+_DAMAGE: Final = ("Corruption", "No such file or directory")
+
+
+class ReadFailed(Exception):
+    """RocksDB could not read a row; its message names the file.
+
+    This is not an `ApiError`: a log entry that fails with one counts as executed, and this member would diverge.
+    """
+
+    @property
+    def status(self) -> Status:
+        """The client's error. UNAVAILABLE makes clients retry at another member."""
+        return Status(Code.UNAVAILABLE, describe(self))
+
+
+def is_database_error(error: BaseException) -> bool:
+    """Whether RocksDB reported the error, as opposed to a bug raising it."""
+    return type(error) in (Exception, ReadFailed)
+
+
+def is_damage(error: BaseException) -> bool:
+    """Whether a file of the store is corrupt or missing, so that a retry cannot succeed."""
+    return is_database_error(error) and any(text in str(error) for text in _DAMAGE)
+
+
+def damage_behind(error: BaseException | None) -> BaseException | None:
+    """The damage that caused `error`, directly or through other exceptions."""
+    while error is not None and not is_damage(error):
+        error = error.__cause__
+    return error
+
+
+def describe(error: BaseException) -> str:
+    """The error for operators: RocksDB's message and, for damage, the remedy."""
+    if is_damage(error):
+        return f"the store is corrupt: {error}; {REMEDY}"
+    return f"cannot {'read' if isinstance(error, ReadFailed) else 'write to'} the store: {error}"

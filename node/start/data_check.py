@@ -1,0 +1,116 @@
+"""The start gate: neither raft nor apply writes to the data directory until both have found their part intact.
+
+Apply reads the store read-only and sends its cursor. Raft replays the WAL, checks that it belongs to this member and
+this store, and acknowledges. A process that finds damage exits instead, and the supervisor kills the other one.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import struct
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.node import snapshot_places as places
+from kvorum.node.processes.child import ChildContext
+from kvorum.node.raft.wal.entries import EntryIndex
+from kvorum.node.raft.wal.replay import Replay
+
+ENABLED = False
+
+METADATA: Final = struct.Struct("<QQ")
+"""The WAL's metadata: member id and cluster id."""
+
+_CURSOR: Final = struct.Struct("<QQ")
+
+
+class LogMismatch(Exception):
+    """The WAL belongs to another member or another store; the member must not start."""
+
+
+def check_owner(metadata: bytes, member_id: int, cluster_id: int, *, data_dir: str, wal_path: str) -> None:
+    """Raises LogMismatch unless the WAL with this metadata is that member's."""
+    if metadata != METADATA.pack(member_id, cluster_id):
+        owner = "{:x} of cluster {:x}".format(*METADATA.unpack(metadata))
+        raise LogMismatch(
+            f"the log {wal_path} is that of member {owner}, but the data directory {data_dir} "
+            f"is that of member {member_id:x} of cluster {cluster_id:x}"
+        )
+
+
+def check_position(
+    first_index: int,
+    last_index: int,
+    term_of: Callable[[int], int | None],
+    index: int,
+    term: int,
+    *,
+    db_path: str,
+    wal_path: str,
+) -> None:
+    """Raises LogMismatch unless the WAL continues a store whose cursor is at (`index`, `term`)."""
+    if index > last_index:
+        mismatch = f"ends at entry {last_index}"
+    elif index < first_index - 1:
+        mismatch = f"begins with entry {first_index}"
+    elif index and term_of(index) != term:
+        mismatch = f"has that entry with term {term_of(index)}"
+    else:
+        return
+    raise LogMismatch(
+        f"the store {db_path} stands at entry {index} of term {term}, but the log {wal_path} {mismatch}: "
+        "they do not belong together, one of them was replaced or is missing"
+    )
+
+
+def check_replay(replay: Replay | None, index: int, term: int, *, db_path: str, wal_path: str) -> None:
+    """`check_position` for a WAL that was only read; None stands for no WAL."""
+    entries = EntryIndex(0, 0) if replay is None else replay.entries
+    first_index = entries.boundary_index + 1
+    check_position(first_index, entries.last_index, entries.term_of, index, term, db_path=db_path, wal_path=wal_path)
+
+
+def pending_snapshot(snap_path: str, replay: Replay | None) -> str | None:
+    """The directory of a received snapshot that the WAL has recorded and apply has not installed yet."""
+    if replay is not None:
+        names = places.Files().names(snap_path)
+        for suffix in (places.DECIDED, places.RECEIVED):
+            if replay.snapshot.index in places.indexes(names, suffix):
+                return places.place(snap_path, replay.snapshot.index, suffix)
+    return None
+
+
+def confirm_store(child: ChildContext, index: int, term: int) -> bool:
+    """Apply's side: waits until it may write. False if the supervisor requests a stop first."""
+    if not child.start_gate:
+        return True
+    os.write(child.start_gate[0], _CURSOR.pack(index, term))
+    return not ENABLED or _receive(child, child.start_gate.pop()) is not None
+
+
+def confirm_wal(child: ChildContext, replay: Replay | None) -> bool:
+    """Raft's side, likewise; `replay` is None before a WAL is created. Raises LogMismatch."""
+    config = child.config
+    if replay is not None:
+        check_owner(
+            replay.metadata, child.member_id, child.cluster_id, data_dir=config.data_dir, wal_path=config.wal_path
+        )
+    if not child.start_gate:
+        return True
+    gate = child.start_gate.pop()
+    cursor = _receive(child, gate)
+    if cursor is None:
+        return False
+    if pending_snapshot(config.snap_path, replay) is None:
+        check_replay(replay, *_CURSOR.unpack(cursor), db_path=config.db_path, wal_path=config.wal_path)
+    os.write(gate, cursor)
+    return True
+
+
+def _receive(child: ChildContext, gate: int) -> bytes | None:
+    poll = select.poll()
+    poll.register(gate, select.POLLIN)
+    poll.register(child.lifeline, select.POLLIN)
+    poll.poll()
+    return None if child.lifeline.stop_requested() else os.read(gate, _CURSOR.size)
