@@ -1,0 +1,125 @@
+"""A rolling upgrade from the previous release, under writes, with mTLS and authentication, loses nothing.
+
+`KVORUM_UPGRADE_WRITES=N` sets the number of acknowledged writes between two steps.
+"""
+
+import datetime
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from functools import partial
+from itertools import count, takewhile
+
+import pytest
+
+from kvorum import TLS, Client, EtcdError, __version__
+from loadtest.cluster import Cluster
+from loadtest.launcher import Kind, wait_until
+from ops.certificates import Authority, Validity, Wanted
+from tests.servers import ALWAYS
+from tests.upgrade.releases import PREVIOUS, export, install, release_of
+
+WRITES = int(os.environ.get("KVORUM_UPGRADE_WRITES", "100"))
+WRITERS = 4
+TIMEOUT_S = 60
+
+
+@pytest.fixture
+def tls(tmp_path):
+    authority = Authority(tmp_path, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+    authority.provide(Wanted("host", ("127.0.0.1",), has_common_name=False))
+    return TLS(tmp_path / "ca.pem", tmp_path / "host.pem", tmp_path / "host.key")
+
+
+@pytest.fixture
+def cluster(tmp_path, tls):
+    """Three members of the previous release."""
+    previous = export(PREVIOUS, tmp_path)
+    files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
+    flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
+    with closing(Cluster(Kind.KVORUM, tmp_path, 3, ALWAYS | flags)) as cluster:
+        for member in cluster.members:
+            install(member, previous)
+            member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}
+            member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{member.address}")
+            member.flags["listen-peer-urls"] = f"https://{member.peer_address}"
+        cluster.start()
+        yield cluster
+
+
+@contextmanager
+def writing(connect, acknowledged):
+    """Writers record the revision of each acknowledged key. Yields a function that waits for `WRITES` more."""
+    stop = threading.Event()
+    numbers = count()
+
+    def write():
+        with connect() as db:
+            while not stop.is_set():
+                key = b"k/%d" % next(numbers)
+                try:
+                    acknowledged[key] = db.put(key, key).revision
+                except EtcdError as error:
+                    if not error.maybe_applied:
+                        raise
+
+    def progress():
+        target = len(acknowledged) + WRITES
+        wait_until(lambda: len(acknowledged) >= target or any(one.done() for one in writers), "writes", TIMEOUT_S)
+
+    with ThreadPoolExecutor(WRITERS) as pool:
+        writers = [pool.submit(write) for _ in range(WRITERS)]
+        try:
+            yield progress
+        finally:
+            stop.set()
+    for writer in writers:
+        writer.result()
+
+
+def test_nothing_is_lost(cluster, tls):
+    assert {release_of(member) for member in cluster.members} == {"0.1.0"}
+    with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:
+        db.add_user("root", "secret")
+        db.grant_role("root", "root")
+        db.enable_auth()
+    connect = partial(Client, tls=tls, user="root", password="secret", timeout=TIMEOUT_S)
+    acknowledged, users = {}, {"root"}
+
+    def add_a_user_at_each_member():
+        for member in cluster.running:
+            with connect(member.address) as direct:
+                name = f"user{len(users)}"
+                direct.add_user(name, "secret")
+                users.add(name)
+
+    with connect(cluster.addresses) as db, db.lease(ttl=30) as lease, db.watch(prefix="k/", after=1) as changes:
+        db.put("leased", "alive", lease=lease)
+        with writing(partial(connect, cluster.addresses), acknowledged) as progress:
+            progress()
+            for member in cluster.members:
+                member.stop()
+                progress()
+                add_a_user_at_each_member()
+                install(member, None)
+                member.start()
+                progress()
+                add_a_user_at_each_member()
+        last = db.put("k/end", "k/end").revision
+        before_end = takewhile(lambda change: change.revision < last, changes)
+        watched = [(event.key, change.revision) for change in before_end for event in change]
+        assert [revision for _, revision in watched] == list(range(3, last))
+        assert acknowledged.items() <= set(watched)
+        hashes = set()
+        for member in cluster.members:
+            assert release_of(member) == __version__
+            assert not member.logged("process failed")
+            with connect(member.address) as direct:
+                stored = {(item.key, item.value) for item in direct.scan(prefix="k/")}
+                assert stored == {(key, key) for key, _ in [*watched, (b"k/end", last)]}
+                assert direct.get("leased").value == b"alive"
+                assert set(direct.users()) == users
+                hashes.add(direct.hash_keys(revision=last))
+        assert len(hashes) == 1
+    print(f"{len(acknowledged)} acknowledged writes, {len(watched)} events")
