@@ -23,6 +23,7 @@ class MemberDisk:
         self.databases = Directories(self._may_crash)
         self.sync_s = 0.002
         """A sync takes about so long."""
+        self._hangs_until_s = 0.0
         self.crash_after: int | None = None
         """The member dies at the so-manyth operation on its disk from now on."""
         self.fails_sync = False
@@ -89,10 +90,17 @@ class MemberDisk:
         """That of the log."""
         return SimulatedDirectory(self.log)
 
+    def hang(self, seconds: float) -> None:
+        """No sync that begins from now on returns before this time has passed."""
+        self._hangs_until_s = self._scheduler.now_s + seconds
+
     def sync_takes_s(self) -> float:
         """Drawn anew for each."""
         random = self._scheduler.random
-        return self.sync_s * (random.uniform(0.3, 2.0) if random.random() < 0.97 else random.uniform(2.0, 30.0))
+        hangs_s = max(0.0, self._hangs_until_s - self._scheduler.now_s - self._scheduler.elapsed_s)
+        return hangs_s + self.sync_s * (
+            random.uniform(0.3, 2.0) if random.random() < 0.97 else random.uniform(2.0, 30.0)
+        )
 
     def die(self, power_lost: bool) -> None:
         """The member's processes end: what they had not made sure of may be lost."""

@@ -46,14 +46,14 @@ _ALWAYS: tuple[tuple[Any, str, Any], ...] = ((lease, "CHECKPOINT_S", 0.5),)
 
 
 @contextmanager
-def small_limits(random: Random) -> Iterator[None]:
-    """Draws all of them, for as long as it is entered."""
+def small_limits(random: Random, *, fast_syncs: bool = False) -> Iterator[None]:
+    """Draws all of them, for as long as it is entered. With `fast_syncs` the paths for fast disks stay enabled."""
     kept = [(module, name, getattr(module, name)) for module, name, _ in (*_CHOICES, *_ALWAYS)]
     watch_module: Any = watch_process
     watch_registry = watch_module.Registry
     try:
         for module, name, values in _CHOICES:
-            setattr(module, name, random.choice(values))
+            setattr(module, name, random.choice(values[1:] if fast_syncs and name == "FAST_SYNC_S" else values))
         for module, name, value in _ALWAYS:
             setattr(module, name, value)
         ring_bytes = random.choice((1_000, 20_000, 16 << 20))

@@ -17,6 +17,7 @@ from tests.sim.cluster import Broken, Cluster
 from tests.sim.host import SLOW
 from tests.sim.lease_clients import LeaseClient
 from tests.sim.limits import small_limits
+from tests.sim.liveness import check_one_bad_disk
 from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
 from tests.sim.trouble import Theme, Trouble
@@ -76,6 +77,8 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outco
     if theme is None:
         draw = shape.random()
         theme = Theme.ELECTIONS if draw < 0.1 else Theme.MEMBERS if draw < 0.2 else Theme.ANYTHING
+        if draw > 0.95:
+            theme = Theme.POWER
     settings = replace(settings_of(shape), lease_checkpoints=seed % 2 == 0)
     size = shape.choice((1, 2, 3, 3, 3, 3, 5))
     if theme is Theme.ELECTIONS:
@@ -84,13 +87,15 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outco
     elif theme is Theme.MEMBERS:
         settings = replace(settings, strict_reconfig_check=False)
         size = 2
+    elif theme is Theme.POWER:
+        size = 1
     cluster = Cluster(seed, settings, base_config(), size, traced=traced)
     clients, watchers = _people(cluster, shape, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]
     problems: list[str] = []
     try:
-        with small_limits(shape):
+        with small_limits(shape, fast_syncs=theme is Theme.POWER):
             _play(cluster, shape, theme, clients, watchers)
     except (Broken, VotedTwice) as error:
         problems.append(str(error))
@@ -119,7 +124,7 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outco
 
 def _people(cluster: Cluster, shape: Random, theme: Theme) -> tuple[list[Client], list[WatchClient]]:
     """Who uses the cluster."""
-    few = theme is Theme.ELECTIONS
+    few = theme in (Theme.ELECTIONS, Theme.POWER)
     clients: list[Client] = [KvClient(cluster, number) for number in range(1 if few else shape.choice((2, 4, 6)))]
     clients += [LeaseClient(cluster, 100 + number) for number in range(0 if few else shape.choice((0, 1, 2)))]
     if theme is Theme.MEMBERS:
@@ -149,6 +154,8 @@ def _play(cluster: Cluster, shape: Random, theme: Theme, clients: list[Client], 
         for client in clients:
             if isinstance(client, SlowClient):
                 client.think_s = 2.0
+            elif theme is Theme.POWER and isinstance(client, KvClient):
+                client.think_s = 0.02
             elif not isinstance(client, Administrator | Caretaker | Registrar | BackupClient):
                 client.think_s = 0.2 if theme is Theme.ELECTIONS else shape.choice((0.01, 0.05, 0.2))
             client.begin()
@@ -162,6 +169,11 @@ def _play(cluster: Cluster, shape: Random, theme: Theme, clients: list[Client], 
         for watcher in watchers:
             watcher.restless = False
         _settle(cluster, watchers)
+    check_one_bad_disk(cluster)
+    quiet = Quiet(cluster)
+    if not scheduler.run_until(scheduler.now_s + SETTLE_S, quiet):
+        raise Broken(f"the cluster did not settle after a bad disk: {quiet.why()}")
+    cluster.compare()
 
 
 def _settle(cluster: Cluster, watchers: list[WatchClient]) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvorum.node.apply import backups, flusher, read_index, reads
+from kvorum.node.apply.ahead import Ahead
 from kvorum.node.apply.auth.users import Users
 from kvorum.node.apply.feed import Feed
 from kvorum.node.apply.lease import Lessor
@@ -28,7 +29,7 @@ from tests.sim.run import run
 from tests.sim.trouble import Theme
 
 Patch = pytest.MonkeyPatch
-SEEDS = {Theme.ANYTHING: 60, Theme.ELECTIONS: 150, Theme.MEMBERS: 60, Theme.DISKS: 30}
+SEEDS = {Theme.ANYTHING: 60, Theme.ELECTIONS: 150, Theme.MEMBERS: 60, Theme.DISKS: 30, Theme.POWER: 3}
 """How many are tried; few of each theme are needed for most faults, which is what makes the seeds of `make test` worth
 something."""
 
@@ -43,6 +44,14 @@ def acknowledges_before_the_sync(patch: Patch) -> None:
         self._finish(waiting)
 
     patch.setattr(LogWriter, "_begin_sync", eager)
+
+
+def responds_before_the_wal_sync(patch: Patch) -> None:
+    patch.setattr(Ahead, "take_answers", lambda self, index: setattr(self._indexes, "answered", index) or True)
+
+
+def keeps_leading_with_a_hung_disk(patch: Patch) -> None:
+    patch.setattr(Stalls, "_sync_hangs", lambda self, node: False)
 
 
 def reads_without_a_read_index(patch: Patch) -> None:
@@ -171,6 +180,8 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
     ("plant", "theme", "first"),
     [
         (acknowledges_before_the_sync, Theme.ANYTHING, 1),
+        (responds_before_the_wal_sync, Theme.POWER, 1),
+        (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 1),
         (reads_without_a_read_index, Theme.ANYTHING, 1),
         (forgets_its_vote, Theme.ELECTIONS, 29),
         (votes_for_a_shorter_log, Theme.ANYTHING, 1),

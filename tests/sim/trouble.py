@@ -1,4 +1,4 @@
-"""What goes wrong in a run: crashes, cut links, lost messages, slow disks, processes that stand still."""
+"""What goes wrong in a run: crashes, cut links, lost messages, slow and hung disks, processes that stand still."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ class Theme(Enum):
     """Members come and go, all the time: often there is but one, or two, without the rules that protect the quorum."""
     DISKS = 3
     """Syncs fail, and soon after the machine loses power. For planted faults alone: no seed has it by itself."""
+    POWER = 4
+    """A single member with a fast disk applies requests during their WAL sync, and loses power before it returns."""
 
 
 class Trouble:
@@ -46,6 +48,8 @@ class Trouble:
             self._heal,
             self._lose,
             self._slow_disk,
+            self._hung_disk,
+            self._lose_power_during_a_sync,
             self._full_disk,
             self._failing_disk,
             self._stop_process,
@@ -57,6 +61,11 @@ class Trouble:
         self._theme = theme
         if theme is Theme.DISKS:
             self._kinds = [self._failing_disk, self._failing_disk, self._crash, self._crash_all]
+        if theme is Theme.POWER:
+            self._kinds = [self._lose_power_during_a_sync]
+            self._every_s = 0.4
+            for member in cluster.members.values():
+                member.disk.sync_s = 0.0002
         if theme is Theme.ELECTIONS:
             self._kinds = [self._storm]
             self._every_s = 4.0
@@ -174,6 +183,26 @@ class Trouble:
         if member is not None:
             member.disk.sync_s = self._random.choice((0.001, 0.02, 0.3))
             self._note(f"syncs of {member.id:x} take {member.disk.sync_s} s")
+
+    def _hung_disk(self) -> None:
+        member = self._anybody()
+        if member is not None:
+            seconds = self._random.choice((0.5, 3.0, 8.0))
+            self._note(f"the disk of {member.id:x} hangs for {seconds} s")
+            member.disk.hang(seconds)
+
+    def _lose_power_during_a_sync(self) -> None:
+        """The sync lasts long enough for a premature response to reach its client."""
+        member = self._anybody()
+        if member is None:
+            return
+
+        def lose_power() -> None:
+            if self._on and member.alive:
+                self._cluster.crash(member, "killed during a sync", power_lost=True, away_s=0.05)
+
+        member.disk.hang(0.25)
+        self._scheduler.after(0.2, lose_power)
 
     def _full_disk(self) -> None:
         member = self._anybody()
