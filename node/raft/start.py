@@ -7,8 +7,8 @@ vote. A member that joins later begins with nothing and is sent everything.
 from __future__ import annotations
 
 import select
-import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -27,15 +27,16 @@ from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
+from kvorum.node.raft.wal.replay import Replay
+from kvorum.node.start.data_check import METADATA as METADATA
+from kvorum.node.start.data_check import LogMismatch as LogMismatch
+from kvorum.node.start.data_check import check_position, confirm_wal
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 
 READ_BYTES: Final = 1 << 20
 
 NO_INCARNATION: Final = 0
 """Nobody waits for the answers to what the start itself writes."""
-
-METADATA: Final = struct.Struct("<QQ")
-"""Of the log: member id and cluster id."""
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_INFLIGHT_MESSAGES: Final = 256
@@ -53,50 +54,49 @@ class Stopped(Exception):
     """The supervisor said stop before the log could be opened."""
 
 
-class LogMismatch(Exception):
-    """The log and the store do not belong together; the member must not start."""
-
-
 def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None = None) -> WriteAheadLog:
     """The member's log; a new one when there is none.
 
-    Raises LogDamaged, LogLocked and OSError; LogFull when a new one finds no room. One that exists waits for it, and
-    raises Stopped if it waits in vain.
+    Raises LogDamaged, LogLocked, LogMismatch and OSError; LogFull when a new one finds no room. One that exists waits
+    for it, and raises Stopped if it waits in vain.
     """
     config = child.config
     directory = DiskDirectory(Path(config.wal_path), activity)
     fsync = not config.unsafe_no_fsync
     metadata = METADATA.pack(child.member_id, child.cluster_id)
-    if holds_log(directory):
-        log = _reopen(directory, fsync, child.lifeline, logger)
-    else:
-        log = WriteAheadLog.create(directory, metadata, fsync=fsync)
+
+    def confirm(replay: Replay | None) -> None:
+        if not confirm_wal(child, replay):
+            raise Stopped
+
+    with child.lifeline.long_operation("opening the log"), ExitStack() as on_error:
+        on_error.callback(directory.close)
+        if holds_log(directory):
+            log = _reopen(directory, fsync, confirm, child.lifeline, logger)
+        else:
+            confirm(None)
+            log = WriteAheadLog.create(directory, metadata, fsync=fsync)
+        on_error.pop_all()
     if fsync:  # from here on others rely on this member; whoever made the log may have died before it came here
         keep_names(directory.path)
         keep_names(Path(config.db_path).parent)
     if log.torn is not None:
         logger.warn("cut a torn write from the log's end", file=log.torn.file, offset=log.torn.offset)
-    if log.metadata != metadata:
-        owner = "{:x} of cluster {:x}".format(*METADATA.unpack(log.metadata))
-        log.close()
-        raise LogMismatch(
-            f"the log {config.wal_path} is that of member {owner}, but the data directory {config.data_dir} "
-            f"is that of member {child.member_id:x} of cluster {child.cluster_id:x}"
-        )
     found(log, child.founding)
     return log
 
 
-def _reopen(directory: DiskDirectory, fsync: bool, lifeline: Lifeline, logger: Logger) -> WriteAheadLog:
-    with lifeline.long_operation("opening the log"):
-        while True:
-            try:
-                return WriteAheadLog.open(directory, fsync=fsync)
-            except LogFull as error:
-                logger.error("cannot open the log, trying again", error=str(error))
-            select.select([lifeline], [], [], RETRY_S)
-            if lifeline.stop_requested():
-                raise Stopped
+def _reopen(
+    directory: DiskDirectory, fsync: bool, confirm: Callable[[Replay], None], lifeline: Lifeline, logger: Logger
+) -> WriteAheadLog:
+    while True:
+        try:
+            return WriteAheadLog.open(directory, fsync=fsync, before_write=confirm)
+        except LogFull as error:
+            logger.error("cannot open the log, trying again", error=str(error))
+        select.select([lifeline], [], [], RETRY_S)
+        if lifeline.stop_requested():
+            raise Stopped
 
 
 def found(log: WriteAheadLog, founding: bytes) -> None:
@@ -108,17 +108,8 @@ def found(log: WriteAheadLog, founding: bytes) -> None:
 
 def check_applied(log: WriteAheadLog, config: Config, index: int, term: int) -> None:
     """Apply stands at this entry: the log must know it, and all after it. Raises LogMismatch."""
-    if index > log.last_index:
-        fault = f"ends at entry {log.last_index}"
-    elif index < log.first_index - 1:
-        fault = f"begins with entry {log.first_index}"
-    elif index and log.term_of(index) != term:
-        fault = f"has that entry with term {log.term_of(index)}"
-    else:
-        return
-    raise LogMismatch(
-        f"the store {config.db_path} stands at entry {index} of term {term}, but the log {config.wal_path} {fault}: "
-        "they do not belong together, one of them was replaced or is missing"
+    check_position(
+        log.first_index, log.last_index, log.term_of, index, term, db_path=config.db_path, wal_path=config.wal_path
     )
 
 

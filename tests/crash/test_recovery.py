@@ -70,7 +70,7 @@ def test_the_log_is_gone(tmp_path: Path) -> None:
         shutil.rmtree(server.data_dir / "member" / "wal")
         message = refusal(server)
         assert f"{server.data_dir}/member/db stands at entry" in message
-        assert f"{server.data_dir}/member/wal ends at entry 1" in message  # a founder's new log
+        assert f"{server.data_dir}/member/wal ends at entry 0" in message
 
 
 def test_the_store_is_gone_and_the_log_has_everything(tmp_path: Path) -> None:
