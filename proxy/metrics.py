@@ -47,6 +47,13 @@ SERIES: Final[dict[str, Series]] = {
         True, "Calls of a tenant that one of its limits refused", ("tenant", "limit")
     ),
     "kvorum_grpc_proxy_tenant_watches": Series(False, "Open watches of a tenant", ("tenant",)),
+    "kvorum_grpc_proxy_tenant_written_bytes_total": Series(True, "Bytes of a tenant's admitted writes", ("tenant",)),
+    "kvorum_grpc_proxy_tenant_read_bytes_total": Series(
+        True, "Bytes of responses with keys to a tenant, without watch events", ("tenant",)
+    ),
+    "kvorum_grpc_proxy_tenant_leases": Series(
+        False, "Live leases granted through this proxy to a tenant with a lease limit", ("tenant",)
+    ),
     "kvorum_grpc_proxy_tenant_keys": Series(
         False, "Keys that the cluster holds of a tenant whose keys or bytes are limited", ("tenant",)
     ),

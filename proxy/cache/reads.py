@@ -166,6 +166,8 @@ class CachedReads:
             if kept is not None:
                 if passage is not None:
                     passage.end(0)
+                if caller.tenant is not None:
+                    caller.tenant.read.charge(len(kept))
                 connection.reply(stream_id, kept)
                 return
         elif self._ordered and not caller.hasleader:

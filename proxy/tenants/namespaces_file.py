@@ -9,7 +9,7 @@ tenants:
     users: [alice, bob]
     common_names: [alpha-client]
     authorities: [alpha.example.com]
-    limits: {requests_per_second: 500, watches: 1000, keys: 10000, bytes: 67108864}
+    limits: {requests_per_second: 500, watches: 1000, keys: 10000, bytes: 64MiB}
   - name: rest
     namespace: rest/
     default: true
@@ -19,14 +19,24 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from fractions import Fraction
 from typing import Any, Final
 
 import yaml
 
 MOST_TENANTS: Final = 10_000
 MOST_NAMESPACE_BYTES: Final = 1024
+
+_SIZE: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,9})?)\s*([a-z]+)")
+_UNITS: Final = {"b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", 1)
+    for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+}
+"""A bare `64M` is not among them: it is decimal in Kubernetes, and binary in systemd."""
 
 
 class NamespacesFileError(Exception):
@@ -43,9 +53,13 @@ class Limits:
     keys: int | None = None
     bytes: int | None = None
     """Of names, as the tenant knows them, and of values."""
+    leases: int | None = None
+    write_bytes_per_second: int | None = None
+    read_bytes_per_second: int | None = None
 
 
 NO_LIMITS: Final = Limits()
+LIMIT_NAMES: Final = tuple(asdict(NO_LIMITS))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,16 +165,16 @@ class _File:
         )
 
     def _limits(self, node: yaml.Node, where: str) -> Limits:
-        fields = self._fields(node, where, optional=("requests_per_second", "watches", "keys", "bytes"))
-        rate = None
-        if "requests_per_second" in fields:
-            rate = self._rate(fields["requests_per_second"], f"{where}.requests_per_second")
-        counts = {
-            name: self._count(fields[name], f"{where}.{name}")
-            for name in ("watches", "keys", "bytes")
-            if name in fields
+        readers: dict[str, Callable[[yaml.Node, str], Any]] = {
+            "requests_per_second": self._rate,
+            "bytes": self._size,
+            "write_bytes_per_second": self._byte_rate,
+            "read_bytes_per_second": self._byte_rate,
         }
-        return Limits(rate, counts.get("watches"), counts.get("keys"), counts.get("bytes"))
+        fields = self._fields(node, where, optional=LIMIT_NAMES)
+        return Limits(
+            **{name: readers.get(name, self._count)(value, f"{where}.{name}") for name, value in fields.items()}
+        )
 
     # Checks over all tenants.
 
@@ -269,6 +283,22 @@ class _File:
             if 0 <= value < 1 << 62:
                 return int(value)
         raise self._error(node, where, f"must be a whole number, 0 or above, not {_text_of(node)}")
+
+    def _size(self, node: yaml.Node, where: str) -> int:
+        for text in self._scalars(node, ("str",)):
+            found = _SIZE.fullmatch(text.strip().lower())
+            if found is None or found[2] not in _UNITS:
+                raise self._error(node, where, f"must be a size such as 4096, 500kB or 64MiB, not {_text_of(node)}")
+            size_bytes: int = math.ceil(Fraction(found[1]) * _UNITS[found[2]])
+            if size_bytes >= 1 << 62:
+                raise self._error(node, where, f"{_text_of(node)} is too large")
+            return size_bytes
+        return self._count(node, where)
+
+    def _byte_rate(self, node: yaml.Node, where: str) -> int:
+        if size_bytes := self._size(node, where):
+            return size_bytes
+        raise self._error(node, where, "must be above 0; omit it for no limit")
 
     def _rate(self, node: yaml.Node, where: str) -> float:
         for value in self._scalars(node, ("int", "float")):

@@ -1,6 +1,14 @@
-"""Requests per second, as a bucket of tokens: a second's worth may come at once."""
+"""Rate limits for requests and bytes: a second's worth may come at once."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.proxy.tenants.shares import Column
+
+_SECOND_NS: Final = 10**9
+_NEVER_NS: Final = (1 << 63) - 1
 
 
 class TokenBucket:
@@ -38,3 +46,36 @@ class TokenBucket:
     def spend(self, tokens: float) -> None:
         """Others took these from the same allowance; the level may fall below nothing, by at most a second's worth."""
         self._level = max(self._level - tokens, -self.capacity)
+
+
+class ByteRate:
+    """Bytes per second. A call passes unless the tenant is in debt, and is then charged in full: a reply's size is not
+    known in advance, and a value larger than the rate must not be rejected forever.
+
+    The state is the time at which the debt is paid, plus one second, on the monotonic clock that all workers share.
+    """
+
+    __slots__ = ("_now", "_paid_at", "limit", "total_bytes")
+
+    def __init__(self, paid_at: Column, now: Callable[[], float]) -> None:
+        self._paid_at = paid_at
+        self._now = now
+        self.limit: int | None = None
+        self.total_bytes = 0
+        """Charged by this worker."""
+
+    def set_limit(self, limit: int | None) -> None:
+        """A new limit starts without debt."""
+        if limit != self.limit:
+            self.limit = limit
+            self._paid_at.set(0)
+
+    @property
+    def is_exceeded(self) -> bool:
+        return self.limit is not None and self._paid_at.greatest() >= int(self._now() * _SECOND_NS) + _SECOND_NS
+
+    def charge(self, size_bytes: int) -> None:
+        self.total_bytes += size_bytes
+        if self.limit is not None:
+            start = max(self._paid_at.greatest(), int(self._now() * _SECOND_NS))
+            self._paid_at.set(min(start + size_bytes * _SECOND_NS // self.limit, _NEVER_NS))

@@ -25,6 +25,7 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again, answer
 from kvorum.proxy.namespaces.lease import has_foreign_keys
 from kvorum.proxy.namespaces.passage import Later
+from kvorum.proxy.tenants.leases import LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
@@ -79,6 +80,9 @@ class TenantService:
         self._tracking = tracking
         self._logger = logger
         self._is_first_worker = is_first_worker
+        self._lease_checks = LeaseChecks(
+            lambda: (tenant.leases for tenant in tenants.all), tracking.call, tracking.call_later, logger
+        )
         self._apply(file)
 
     def unary(self) -> dict[str, UnaryHandler]:
@@ -103,6 +107,7 @@ class TenantService:
         """The proxy stops."""
         for tenant in self._tenants.all:
             tenant.end_waiting(errors.STOPPED)
+        self._lease_checks.close()
         self._tracking.close()
 
     def figures(self) -> dict[str, Any]:
@@ -114,6 +119,11 @@ class TenantService:
                 [[tenant.name, limit], count] for tenant in tenants for limit, count in tenant.refused.items()
             ],
             "kvorum_grpc_proxy_tenant_watches": [[[tenant.name], tenant.watches] for tenant in tenants],
+            "kvorum_grpc_proxy_tenant_written_bytes_total": [[[one.name], one.written.total_bytes] for one in tenants],
+            "kvorum_grpc_proxy_tenant_read_bytes_total": [[[one.name], one.read.total_bytes] for one in tenants],
+            "kvorum_grpc_proxy_tenant_leases": [
+                [[one.name], len(one.leases)] for one in tenants if one.limits.leases is not None
+            ],
         }
         if self._is_first_worker:
             known = [(tenant.name, tenant.usage) for tenant in tenants if tenant.usage is not None]

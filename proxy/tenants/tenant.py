@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError
@@ -12,14 +13,22 @@ from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import ALARM
 from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest
 from kvorum.pb.lock_pb2 import LockRequest
-from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionResponse
-from kvorum.proxy.namespaces.calls import StripReply
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    CompactionResponse,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+    TxnRequest,
+)
+from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.passage import OUTWARDS, Later, Passage, Retry
-from kvorum.proxy.tenants.namespaces_file import TenantEntry
-from kvorum.proxy.tenants.rate import TokenBucket
-from kvorum.proxy.tenants.shares import OwnShare, Share
-from kvorum.proxy.tenants.usage import Growth, Usage
+from kvorum.proxy.tenants.leases import TenantLeases
+from kvorum.proxy.tenants.namespaces_file import LIMIT_NAMES, TenantEntry
+from kvorum.proxy.tenants.rate import ByteRate, TokenBucket
+from kvorum.proxy.tenants.shares import Field, OwnShare, Share
+from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
 
 OPEN: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
 """What everybody may call, also who is no tenant."""
@@ -46,10 +55,8 @@ WAITING_OVERHEAD_BYTES: Final = 1024
 """Of one tenant's calls that wait for a look at its usage; each counts with its message and the overhead. Beyond that
 calls end by the figures at hand."""
 
-SURELY_NOT_MADE: Final = frozenset(Code) - {
-    *(Code.OK, Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
-}
-"""Codes of writes that were refused; after the others a write may have been made."""
+READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN})
+"""What `read_bytes_per_second` rejects, if the reply may hold keys."""
 
 
 def _growth_of_lock(usage: Usage, request: LockRequest) -> Growth:
@@ -74,6 +81,29 @@ _GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
 """What the calls that store something add, by path."""
 
 
+def _written_bytes(request: Any, usage: Usage | None) -> int:
+    """What a request adds to the history; of a transaction the larger branch. Deletes are free."""
+    if isinstance(request, TxnRequest):
+        return max(
+            sum(
+                _written_bytes(getattr(operation, kind), usage)
+                for operation in branch
+                if (kind := operation.WhichOneof("request")) in ("request_put", "request_txn")
+            )
+            for branch in (request.success, request.failure)
+        )
+    size_bytes: int = request.ByteSize()
+    if usage is not None and isinstance(request, PutRequest) and request.ignore_value:
+        size_bytes += usage.size_of(request.key)  # the old value is stored again
+    return size_bytes
+
+
+def _metered(rate: ByteRate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
+    reply = strip(namespace, reply)
+    rate.charge(len(reply))
+    return reply
+
+
 class Tenant:
     """What one worker knows of a tenant. `now` is a clock in seconds that does not go back."""
 
@@ -86,12 +116,15 @@ class Tenant:
         self.usage: Usage | None = None
         """Kept where keys or bytes are limited."""
         self._bucket: TokenBucket | None = None
+        self.written = ByteRate(self._share.column(Field.WRITES_PAID_AT), now)
+        self.read = ByteRate(self._share.column(Field.READS_PAID_AT), now)
+        self.leases = TenantLeases(self._share, now)
         self.watches = 0
         """Open now, in this worker."""
         self.streams: dict[object, Callable[[Status], None]] = {}
         """What goes on beyond its call's admission, and how it is ended when the tenant is not the same any more."""
         self.requests = 0
-        self.refused: dict[str, int] = {"requests_per_second": 0, "watches": 0, "keys": 0, "bytes": 0}
+        self.refused = dict.fromkeys(LIMIT_NAMES, 0)
         """Calls that a limit refused, by its name in the file."""
         self._waiting: list[Retry] = []
         self._waiting_bytes = 0
@@ -104,6 +137,8 @@ class Tenant:
         """The file says this of it now."""
         assert entry.name == self.name
         self.limits = entry.limits
+        self.written.set_limit(entry.limits.write_bytes_per_second)
+        self.read.set_limit(entry.limits.read_bytes_per_second)
         rate = entry.limits.requests_per_second
         if rate is None:
             self._bucket = None
@@ -132,22 +167,44 @@ class Tenant:
             _check_alarm(message)
         outwards = OUTWARDS.get(path)
         if outwards is None:
-            return message, None
-        namespace, usage = self.namespace, self.usage
-        measure = _GROWTH.get(path) if usage is not None else None
-        if usage is None or measure is None:
-            message, strip = outwards(namespace, message)
-            return message, None if strip is None else Passage(namespace, strip)
-        growth = Growth()
+            return self._enter_without_keys(path, message)
+        namespace = self.namespace
+        requests: list[Any] = []
+        sent, strip = outwards(namespace, message, requests.append)
+        if strip is not None:
+            if self.read.is_exceeded and path in READS:
+                raise self._over("read_bytes_per_second", self.read.limit)
+            strip = partial(_metered, self.read, strip)
+        if path in _GROWTH and (growth := self._admit_write(path, requests[0], len(message))) is not None:
+            assert self.usage is not None
+            return sent, CountedPassage(namespace, strip, self.usage, growth, self._now)
+        return sent, None if strip is None else Passage(namespace, strip)
 
-        def look(request: Any) -> None:
-            nonlocal growth
-            growth = measure(usage, request)
-            self._check_growth(usage, growth, len(message))
+    def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
+        """Charges a write to the limits, or raises as `enter`. Returns its growth where storage is limited."""
+        usage, growth = self.usage, None
+        written_bytes = _written_bytes(request, usage)
+        if written_bytes and self.written.is_exceeded:
+            raise self._over("write_bytes_per_second", self.written.limit)
+        if usage is not None:
+            growth = _GROWTH[path](usage, request)
+            self._check_growth(usage, growth, size_bytes)
+            usage.hold(growth)
+        self.written.charge(written_bytes)
+        return growth
 
-        message, strip = outwards(namespace, message, look)
-        usage.hold(growth)
-        return message, CountedPassage(namespace, strip, usage, growth, self._now)
+    def _enter_without_keys(self, path: str, message: bytes) -> tuple[bytes, Passage | None]:
+        limit = self.limits.leases
+        if path == paths.LEASE_GRANT and limit is not None:
+            request = parse_request(LeaseGrantRequest, message)
+            on_end = self.leases.grant(request, limit)
+            if on_end is None:
+                raise self._over("leases", limit)
+            return request.SerializeToString(), LeasePassage(self.namespace, on_end)
+        if path == paths.LEASE_REVOKE and self.leases:
+            lease_id = parse_request(LeaseRevokeRequest, message).ID
+            return message, LeasePassage(self.namespace, self.leases.revoke(lease_id))
+        return message, None
 
     def count_request(self, path: str) -> None:
         """One more call. Raises ApiError when it may not be made, or not now."""
@@ -238,6 +295,19 @@ class Tenant:
         """The tenant is gone, or the proxy stops."""
         for retry in self.take_waiting():
             retry(status)
+
+
+class LeasePassage(Passage):
+    """Reports the status code of a grant or a revoke."""
+
+    __slots__ = ("_on_end",)
+
+    def __init__(self, namespace: Namespace, on_end: Callable[[int], None]) -> None:
+        super().__init__(namespace, None)
+        self._on_end = on_end
+
+    def end(self, code: int) -> None:
+        self._on_end(code)
 
 
 class CountedPassage(Passage):

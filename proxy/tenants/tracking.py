@@ -456,4 +456,5 @@ class _Replies:
 
 
 def _is_refused_token(code: int, text: str) -> bool:
-    return Status(code, text) in (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION)
+    """Also the lack of one: the login may have failed while no member was reachable."""
+    return Status(code, text) in (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)

@@ -13,8 +13,14 @@ import heapq
 from collections.abc import Iterable
 from typing import Final
 
+from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+
+SURELY_NOT_MADE: Final = frozenset(Code) - {
+    *(Code.OK, Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
+}
+"""Codes of writes that were refused; after the others a write may have been made."""
 
 UNKNOWN_OUTCOME_S: Final = 15.0
 """A write without an answer is made or lost within this: a member gives up after 7 s (P12)."""
@@ -61,6 +67,10 @@ class Usage:
     def keys(self) -> int:
         """How many the cluster holds, as far as is known."""
         return len(self._sizes)
+
+    def size_of(self, key: bytes) -> int:
+        """The stored bytes of a key and its value; 0 if it is not known."""
+        return self._sizes.get(key, 0)
 
     # What the cluster holds.
 

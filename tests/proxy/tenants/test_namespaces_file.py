@@ -86,8 +86,8 @@ tenants:
             "tenants.yaml:7: tenants[0].limits.keys: must be a whole number, 0 or",
         ),
         (
-            ALPHA + "    limits: {bytes: 10MB}",
-            'tenants[0].limits.bytes: must be a whole number, 0 or above, not "10MB"',
+            ALPHA + "    limits: {bytes: 10M}",
+            'tenants[0].limits.bytes: must be a size such as 4096, 500kB or 64MiB, not "10M"',
         ),
         (ALPHA + "    limits: {watches: true}", "tenants[0].limits.watches: must be a whole number"),
         (ALPHA + "    limits: {requests_per_second: 0}", 'requests_per_second: must be a number above 0, not "0"'),
@@ -129,3 +129,16 @@ def test_overlapping_namespaces_are_refused(namespace: str) -> None:
 
 def test_neighbouring_namespaces_are_not() -> None:
     assert len(parse(ALPHA + "  - {name: beta, namespace: alpha0, users: [bob]}").tenants) == 2
+
+
+@pytest.mark.parametrize("name", ["bytes", "write_bytes_per_second", "read_bytes_per_second"])
+def test_sizes_may_have_units(name: str) -> None:
+    sizes = {"64MiB": 64 << 20, "64 mib": 64 << 20, "64Mi": 64 << 20, "1.5GiB": 3 << 29, "1.1kB": 1100, "7B": 7, "7": 7}
+    for text, size_bytes in sizes.items():
+        assert getattr(parse(f"{ALPHA}    limits: {{{name}: {text}}}").tenants[0].limits, name) == size_bytes
+
+
+@pytest.mark.parametrize("text", ["0", "0MiB", "-1MiB", "1,5MiB", "MiB", "1Mbit", "9999999999TiB", "1.5", "[1]", ""])
+def test_a_bad_byte_rate_is_rejected(text: str) -> None:
+    said = refusal(f"{ALPHA}    limits:\n      read_bytes_per_second: {text}")
+    assert said.startswith("tenants.yaml:7: tenants[0].limits.read_bytes_per_second: ")

@@ -1,0 +1,159 @@
+"""The leases of tenants with a lease limit.
+
+The cluster does not record who granted a lease, and has no events for leases. So each worker counts the grants that it
+forwards, and asks the cluster about a lease when it may have expired.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from kvorum.client.replies import read_as
+from kvorum.log import Logger
+from kvorum.methods import TIME_TO_LIVE
+from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
+from kvorum.proxy.tenants.shares import Field, Share
+from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, UNKNOWN_OUTCOME_S
+from kvorum.timers import CallLater
+from kvorum.wire.calls import UnaryDone
+
+ROUND_S: Final = 1.0
+CHECKS_IN_FLIGHT: Final = 32
+
+EARLY_CHECKS: Final = 200
+"""Unexpired leases that are checked in a round after a rejected grant: they may have been revoked elsewhere."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """One counted lease."""
+
+    id: int
+    check_at: float = math.inf
+    is_confirmed: bool = False
+    """False while the grant may still be in flight: then it proves nothing that the cluster lacks the lease."""
+
+
+class TenantLeases:
+    """The leases that one worker has granted to one tenant."""
+
+    def __init__(self, share: Share, now: Callable[[], float]) -> None:
+        self._counts = share.column(Field.LEASES)
+        self._rejections = share.column(Field.LEASE_REJECTIONS)
+        self._rejections_seen = self._rejections.total()
+        self._now = now
+        self._leases: dict[int, Lease] = {}  # the least recently checked first
+        self._publish()
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def grant(self, request: LeaseGrantRequest, limit: int) -> Callable[[int], None] | None:
+        """Counts a lease, and returns the callback for the grant's status code; None at the limit.
+
+        A request without an ID gets one, so that the lease can be checked if the response is lost.
+        """
+        is_new = request.ID not in self._leases
+        if is_new and self._counts.total() >= limit:
+            self._rejections.add(1)
+            return None
+        while not request.ID:
+            request.ID = secrets.randbits(63)
+        lease = self._leases[request.ID] = Lease(request.ID)
+        self._publish()
+        return partial(self._on_granted, lease, request.TTL, is_new)
+
+    def _on_granted(self, lease: Lease, ttl_s: int, is_new: bool, code: int) -> None:
+        if not code:
+            self.on_ttl(lease, max(ttl_s, 0))
+        elif is_new and code in SURELY_NOT_MADE:
+            self.on_ttl(lease, -1)
+        else:
+            lease.check_at = self._now() + UNKNOWN_OUTCOME_S
+
+    def revoke(self, lease_id: int) -> Callable[[int], None]:
+        """The callback for a revoke's status code."""
+        return partial(self._on_revoked, self._leases.get(lease_id))
+
+    def _on_revoked(self, lease: Lease | None, code: int) -> None:
+        if lease is not None and lease.is_confirmed and not code:
+            self.on_ttl(lease, -1)
+
+    def on_ttl(self, lease: Lease, ttl_s: int) -> None:
+        """The lease has so long to live; negative: it does not exist."""
+        if self._leases.get(lease.id) is not lease:  # the ID was granted again meanwhile
+            return
+        del self._leases[lease.id]
+        if ttl_s >= 0:
+            self._leases[lease.id] = lease
+            lease.check_at, lease.is_confirmed = self._now() + ttl_s, True
+        self._publish()
+
+    def to_check(self) -> list[Lease]:
+        """The leases to ask the cluster about in this round."""
+        now, leases = self._now(), self._leases.values()
+        due = [lease for lease in leases if lease.check_at <= now]
+        if (rejections := self._rejections.total()) != self._rejections_seen:
+            self._rejections_seen = rejections
+            due += islice((lease for lease in leases if lease.is_confirmed and lease.check_at > now), EARLY_CHECKS)
+        return due
+
+    def _publish(self) -> None:
+        self._counts.set(len(self._leases))
+
+
+class LeaseChecks:
+    """Asks the cluster about the leases of all tenants, in rounds. `call` uses the reader's account."""
+
+    def __init__(
+        self,
+        tenants: Callable[[], Iterable[TenantLeases]],
+        call: Callable[[str, bytes, UnaryDone], None],
+        call_later: CallLater,
+        logger: Logger,
+    ) -> None:
+        self._tenants = tenants
+        self._call = call
+        self._call_later = call_later
+        self._logger = logger
+        self._queue: list[tuple[TenantLeases, Lease]] = []
+        self._in_flight = 0
+        self._last_error = ""
+        self._timer = call_later(ROUND_S, self._round)
+
+    def close(self) -> None:
+        """The proxy stops."""
+        self._timer.cancel()
+        self._queue.clear()
+
+    def _round(self) -> None:
+        self._timer = self._call_later(ROUND_S, self._round)
+        if not self._in_flight:
+            self._queue = [(leases, lease) for leases in self._tenants() if leases for lease in leases.to_check()]
+            self._send()
+
+    def _send(self) -> None:
+        while self._queue and self._in_flight < CHECKS_IN_FLIGHT:
+            leases, lease = self._queue.pop()
+            self._in_flight += 1
+            done = read_as(LeaseTimeToLiveResponse, partial(self._on_reply, leases, lease))
+            self._call(TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease.id).SerializeToString(), done)
+
+    def _on_reply(
+        self, leases: TenantLeases, lease: Lease, code: int, text: str, reply: LeaseTimeToLiveResponse
+    ) -> None:
+        self._in_flight -= 1
+        if code:
+            self._queue.clear()  # the next round retries
+            if text != self._last_error:
+                self._logger.warn("cannot check the leases of tenants; expired ones still count", error=text)
+        else:
+            leases.on_ttl(lease, reply.TTL)
+        self._last_error = text
+        self._send()

@@ -1,0 +1,165 @@
+"""Limits on bytes per second and on leases, across two workers."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from google.protobuf.message import Message
+
+from kvorum.errors import ApiError, Code
+from kvorum.methods import DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, RANGE_STREAM, TXN
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.proxy.tenants.leases import ROUND_S, LeaseChecks
+from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.tenants.shares import Shares
+from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S
+from kvorum.wire.calls import UnaryDone
+from tests.fakes import Clock
+from tests.node.apply.shell import Lines
+
+Workers = Callable[..., list[Tenant]]
+LARGE_PUT = rpc.PutRequest(key=b"k", value=bytes(10_000))
+GRANT = rpc.LeaseGrantRequest(TTL=60)
+
+
+def entry(**limits: int) -> TenantEntry:
+    return TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(**limits))
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock(100.0)
+
+
+@pytest.fixture
+def workers(tmp_path: Path, clock: Clock) -> Iterator[Workers]:
+    opened = [Shares(str(tmp_path / "tenants"), index, 2) for index in range(2)]
+    yield lambda **limits: [Tenant(entry(**limits), clock.time, shares.row("a")) for shares in opened]
+    for shares in opened:
+        shares.close()
+
+
+def admits(tenant: Tenant, path: str, request: Message, reply: bytes = b"", code: int = 0) -> bool:
+    try:
+        _, passage = tenant.enter(path, request.SerializeToString())
+    except ApiError as error:
+        assert error.status.code == Code.RESOURCE_EXHAUSTED
+        return False
+    if passage is not None:
+        passage.settle(code, "", reply)
+    return True
+
+
+@pytest.mark.parametrize(
+    ("path", "write"),
+    [(PUT, LARGE_PUT), (TXN, rpc.TxnRequest(failure=[{"request_txn": {"success": [{"request_put": LARGE_PUT}]}}]))],
+)
+def test_rewriting_one_key_is_held_to_the_rate(workers: Workers, clock: Clock, path: str, write: Message) -> None:
+    tenants = workers(write_bytes_per_second=5000)
+    for step in range(1000):
+        admits(tenants[step % 2], path, write)
+        clock.advance(0.1)
+    assert 500_000 <= sum(tenant.written.total_bytes for tenant in tenants) <= 500_000 + 5000 + 10_010
+
+
+def test_a_tenant_over_its_write_rate_may_read_and_delete(workers: Workers) -> None:
+    tenant, _ = workers(write_bytes_per_second=10)
+    assert [admits(tenant, PUT, LARGE_PUT) for _ in range(2)] == [True, False]
+    assert tenant.refused["write_bytes_per_second"] == 1
+    assert admits(tenant, RANGE, rpc.RangeRequest(key=b"k"))
+    assert admits(tenant, DELETE_RANGE, rpc.DeleteRangeRequest(key=b"k"))
+    assert admits(tenant, TXN, rpc.TxnRequest(success=[{"request_delete_range": {"key": b"k"}}]))
+    tenant.update(entry(write_bytes_per_second=20))
+    assert admits(tenant, PUT, LARGE_PUT), "a new limit clears the debt"
+
+
+def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers) -> None:
+    tenant, _ = workers(write_bytes_per_second=5000, keys=5)
+    assert tenant.usage is not None
+    tenant.usage.begin_reading()
+    tenant.usage.on_page([KeyValue(key=b"a/k", value=bytes(10_000))])
+    tenant.usage.end_reading(2)
+    tenant.usage.is_followed = True
+    assert [admits(tenant, PUT, rpc.PutRequest(key=b"k", ignore_value=True)) for _ in range(2)] == [True, False]
+
+
+def test_reads_are_rejected_until_a_large_reply_is_paid_for(workers: Workers, clock: Clock) -> None:
+    one, other = workers(read_bytes_per_second=1000)
+    get = rpc.RangeRequest(key=b"k")
+    assert admits(one, RANGE, get, rpc.RangeResponse(kvs=[{"key": b"a/k", "value": bytes(10_000)}]).SerializeToString())
+    clock.advance(8.9)
+    assert not admits(other, RANGE, get)
+    assert not admits(other, RANGE_STREAM, get)
+    assert not admits(other, TXN, rpc.TxnRequest(success=[{"request_range": get}]))
+    assert admits(other, PUT, LARGE_PUT)
+    clock.advance(0.2)
+    assert admits(other, RANGE, get)
+
+
+class Cluster:
+    """Answers the lease checks: every lease has `ttl_s` left."""
+
+    def __init__(self, tenants: list[Tenant], clock: Clock, ttl_s: int) -> None:
+        self.ttl_s = ttl_s
+        self.status = (0, "")
+        self.asked: list[int] = []
+        self._clock = clock
+        LeaseChecks(lambda: [tenant.leases for tenant in tenants], self._call, clock.call_later, Lines().logger)
+
+    def _call(self, _path: str, request: bytes, done: UnaryDone) -> None:
+        self.asked.append(rpc.LeaseTimeToLiveRequest.FromString(request).ID)
+        reply = rpc.LeaseTimeToLiveResponse(TTL=self.ttl_s).SerializeToString()
+        self._clock.call_later(0, lambda: done(*self.status, reply))
+
+
+def test_grants_in_flight_count_and_failed_or_revoked_ones_do_not(workers: Workers) -> None:
+    one, other = workers(leases=2)
+    one.enter(LEASE_GRANT, GRANT.SerializeToString())
+    assert admits(other, LEASE_GRANT, GRANT, code=Code.OUT_OF_RANGE)
+    assert admits(other, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60))
+    assert not admits(one, LEASE_GRANT, GRANT)
+    assert admits(other, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=7))
+    assert admits(one, LEASE_GRANT, GRANT)
+
+
+def test_a_duplicate_grant_does_not_uncount_the_lease(workers: Workers) -> None:
+    tenant, _ = workers(leases=1)
+    for code in (0, Code.FAILED_PRECONDITION):
+        assert admits(tenant, LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=60), code=code)
+    assert not admits(tenant, LEASE_GRANT, GRANT)
+
+
+def test_a_lease_counts_until_the_cluster_reports_it_gone(workers: Workers, clock: Clock) -> None:
+    tenant, _ = tenants = workers(leases=1)
+    cluster = Cluster(tenants, clock, 60)
+    assert admits(tenant, LEASE_GRANT, GRANT)
+    clock.advance(150)
+    assert (len(tenant.leases), len(cluster.asked)) == (1, 2)
+    cluster.ttl_s, cluster.status = -1, (Code.UNAVAILABLE, "no member")
+    clock.advance(60)
+    assert len(tenant.leases) == 1
+    cluster.status = (0, "")
+    clock.advance(ROUND_S)
+    assert admits(tenant, LEASE_GRANT, GRANT)
+
+
+def test_a_rejection_makes_all_workers_find_leases_revoked_elsewhere(workers: Workers, clock: Clock) -> None:
+    one, other = tenants = workers(leases=1)
+    Cluster(tenants, clock, -1)
+    assert admits(one, LEASE_GRANT, GRANT)
+    assert not admits(other, LEASE_GRANT, GRANT)
+    clock.advance(ROUND_S)
+    assert admits(other, LEASE_GRANT, GRANT)
+
+
+def test_a_grant_with_an_unknown_outcome_counts_while_it_may_be_applied(workers: Workers, clock: Clock) -> None:
+    tenant, _ = tenants = workers(leases=1)
+    cluster = Cluster(tenants, clock, -1)
+    assert admits(tenant, LEASE_GRANT, GRANT, code=Code.DEADLINE_EXCEEDED)
+    for _ in range(int(UNKNOWN_OUTCOME_S)):
+        assert not admits(tenant, LEASE_GRANT, GRANT)
+        clock.advance(1)
+    assert admits(tenant, LEASE_GRANT, GRANT)
+    assert len(cluster.asked) == 1 and cluster.asked[0] > 0
