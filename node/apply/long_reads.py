@@ -12,6 +12,7 @@ from kvorum.errors import ApiError, Code
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe
 from kvorum.node.apply.mvcc.reading import WHOLE_BYTES, Reading
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.outbox import Outbox, Reader
@@ -182,7 +183,7 @@ class LongReads:
                     rows = SLICE_ROWS
                     yield True
                 pieces = slice_
-        except ApiError as error:
+        except (ApiError, ReadFailed) as error:
             self._times.read_alone(came_s, started, Read(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
             return
@@ -257,7 +258,7 @@ class LongReads:
                     self._outbox.part(front, sequence, message)
                     self._outbox.flush()
                     yield True
-        except ApiError as error:
+        except (ApiError, ReadFailed) as error:
             self._outbox.fail(front, sequence, *error.status)
         del self._flows[front, sequence]
 
@@ -278,7 +279,7 @@ class LongReads:
                     database.flush()
                     database.defragment()
                 except Exception as error:  # the database's own; the client is told
-                    failures.append(str(error))
+                    failures.append(describe(error))
 
             started = self._now()
             self._figures.defrag_inflight = 1

@@ -23,6 +23,7 @@ from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.lease_reads import LeaseReads
 from kvorum.node.apply.long_reads import Ask, LongReads
 from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.store import lone_key
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.read_index import RANGE, ReadIndex, Waiting, split
@@ -271,7 +272,7 @@ class Reads(LongReads):
                             continue
                         txns += 1
                         reply = begun
-            except ApiError as error:
+            except (ApiError, ReadFailed) as error:
                 failed[op] = failed.get(op, 0) + 1
                 code, text = error.status
                 message = text.encode()

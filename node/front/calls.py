@@ -392,7 +392,8 @@ class Calls:
                 sent_at, first, after, size, others = sent.popleft()
                 self._sent_bytes -= size
                 count += after - first
-                if first in waiting:
+                # The capability gate may split a batch that holds more than puts.
+                if first in waiting or (others and not waiting.keys().isdisjoint(range(first, after))):
                     self._overtaken.append((sent_at, first, after))
                 else:
                     self._observe(now - sent_at, after - first, others)

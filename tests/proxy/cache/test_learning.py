@@ -360,3 +360,9 @@ def test_without_ordering_an_older_answer_is_passed_on_and_not_kept(proxy: Proxy
     message = get(b"k", serializable=True)
     assert proxy.ask(message, found(8, b"k")) == found(8, b"k")
     assert not proxy.kept(message)
+
+
+def test_a_write_that_gets_no_space_drops_its_key(proxy: Proxy) -> None:
+    message = proxy.keep(b"k")
+    proxy.learner.on_failure(PUT, PutRequest(key=b"k").SerializeToString(), *errors.NO_SPACE)
+    assert not proxy.kept(message)
