@@ -18,6 +18,7 @@ import os
 import random
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
@@ -479,6 +480,8 @@ class Call:
         self._channel = channel
         self._stream = stream
         self._inbox = inbox
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
         inbox.paused = stream.pause_reading
 
     @property
@@ -512,19 +515,37 @@ class Call:
 
     def cancel(self) -> None:
         """End the call now."""
+        if self._timer is not None:
+            self._timer.cancel()
         self._channel.cancel(self._stream)
 
-    async def read(self) -> bytes | None:
-        """The next message; None when the server has ended the call with OK, RpcError when with anything else."""
+    async def read(self, until: float | None = None) -> bytes | None:
+        """The next message; None when the server has ended the call with OK, RpcError when with anything else.
+        Raises TimeoutError if none has arrived by `until` (monotonic clock)."""
         inbox = self._inbox
         while not inbox.messages:
             if inbox.end is not None:
                 if inbox.end[0]:
                     raise RpcError(*inbox.end)
                 return None
+            if until is not None and until < self._timer_at:  # one timer serves many reads
+                self._wake_at(until)
             inbox.changed.clear()
             await inbox.changed.wait()
         return self.take()
+
+    def _wake_at(self, until: float) -> None:
+        left_s = until - time.monotonic()
+        if left_s <= 0:
+            raise TimeoutError
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = until
+        self._timer = asyncio.get_running_loop().call_later(left_s, self._wake)
+
+    def _wake(self) -> None:
+        self._timer, self._timer_at = None, math.inf
+        self._inbox.changed.set()
 
     def take(self) -> bytes:
         """One of `pending`."""

@@ -458,7 +458,9 @@ def test_a_defragmentation_serves_all_who_asked_before_it_began(
     runs[1].set()
     while under_test.reads.long_reads:
         under_test.turn()
-    assert under_test.taken() == [(n, Code.UNKNOWN, b"IO error: No space left on device") for n in (1, 2)]
+    assert under_test.taken() == [
+        (n, Code.UNKNOWN, b"cannot write to the store: IO error: No space left on device") for n in (1, 2)
+    ]
     assert (len(runs), under_test.figures.defrag_inflight) == (2, 0)
 
 
