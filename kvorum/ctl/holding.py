@@ -110,7 +110,7 @@ class Held:
         lease, self._lease = self._lease, 0
         if lease:
             try:
-                self._client.revoke_lease(lease)
+                self._client.revoke_lease(lease, timeout=max(PAUSE_S, self._ends_at - time.monotonic()))
             except (LeaseNotFound, Unavailable, Timeout):
                 return
 

@@ -132,3 +132,15 @@ def test_terminate_on_loss(server, setup, outcome):
         assert holder.ended() == 1
     assert "the lock was lost; terminating the program" in holder.errors
     assert f"signal: {outcome}" in holder.errors
+
+
+def test_terminate_on_loss_when_the_server_hangs(server):
+    arguments = ("lock", "--ttl=2", "--terminate-on-loss", "cut", "--", "sh", "-c", "echo; exec sleep 60")
+    with Running(server, *arguments, program=OURS) as holder:
+        holder.wait_lines(1)
+        server.suspend()
+        try:
+            assert holder.ended() == 1
+        finally:
+            server.resume()
+    assert "signal: Terminated" in holder.errors
