@@ -97,8 +97,9 @@ class OpenCall(Protocol):
     async def send(self, message: bytes) -> None:
         """One message; raises RpcError when the call has ended."""
 
-    async def read(self) -> bytes | None:
-        """The next message; None when the server has ended the call with OK, RpcError when with anything else."""
+    async def read(self, until: float | None = None) -> bytes | None:
+        """The next message; None when the server has ended the call with OK, RpcError when with anything else.
+        Raises TimeoutError if none has arrived by `until` (monotonic clock), up to a second late."""
 
     def take(self) -> bytes:
         """One of `pending`."""

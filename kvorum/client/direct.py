@@ -6,6 +6,7 @@ socket is in use, goes the usual way.
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 import threading
@@ -195,8 +196,13 @@ class Line:
         connection = self.connection
         data = connection.take()
         while data:
+            try:  # a socket with a timeout polls before each send, which is rarely needed
+                sent = os.write(self._socket.fileno(), data) if self._tls is None else 0
+            except BlockingIOError:
+                sent = 0
             try:
-                self._socket.sendall(data)
+                if sent < len(data):
+                    self._socket.sendall(data[sent:])
             except TimeoutError:  # half a frame has gone: nothing can follow it
                 raise ConnectionError("the server takes nothing") from None
             if not connection.unfinished:

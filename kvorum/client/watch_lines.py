@@ -343,13 +343,15 @@ class LineCall:
                 self._line.connection.lost(str(error))
                 raise RpcError(Code.UNAVAILABLE, str(error)) from None
 
-    async def read(self) -> bytes | None:
+    async def read(self, until: float | None = None) -> bytes | None:
         pending, inbox = self.pending, self._inbox
         while not pending:
             if inbox.end is not None:
                 if inbox.end[0]:
                     raise RpcError(*inbox.end)
                 return None
+            if until is not None and time.monotonic() >= until:
+                raise TimeoutError
             self._receive()
         return pending.popleft()
 

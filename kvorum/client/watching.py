@@ -172,35 +172,21 @@ class AsyncWatchReplies:
         if self._call is None:
             self._held = None
             await self._reopen()
-        reply = await (self._read() if self.has_more else self._read_or_probe())
+        if not self._quiet_at:
+            factor = min(self._unanswered, QUIET_BACKOFF) if self._unanswered else 1
+            self._quiet_at = time.monotonic() + QUIET_S * factor
+        reply = await self._read(self._quiet_at)
         return None if reply is None else self._told(reply)
 
-    async def _read_or_probe(self) -> rpc.WatchResponse | None:
-        """Like `_read`, but probes the server and returns None once the stream has been quiet for QUIET_S."""
-        now = time.monotonic()
-        self._quiet_at = self._quiet_at or now + QUIET_S * min(self._unanswered or 1, QUIET_BACKOFF)
-        if now >= self._quiet_at:
-            self._quiet_at = 0.0
-            await self._probe()
-            return None
-        try:
-            async with self._core.within(self._quiet_at - now):
-                return await self._read()
-        except TimeoutError:
-            if self._end is not None:
-                raise self._end from None
-            return None
-
-    async def _probe(self) -> None:
-        # A server ignores progress requests while it is below the watch's start. Behind a proxy, which keeps the stream
-        # open while the members restart, that is the only sign of a rollback.
+    async def _probe(self, call: OpenCall) -> None:
+        """Request progress on a quiet stream."""
+        self._quiet_at = 0.0
         self._unanswered += 1
-        call = self._call
-        if call is None:
-            return  # it has just been closed
         try:
             async with self._core.within(QUIET_S):
                 await call.send(_PROGRESS_REQUEST)
+                # A server ignores progress requests while it is below the watch's start. Behind a proxy, which keeps
+                # the stream open while the members restart, that is the only sign of a rollback.
                 if self._unanswered > 1:
                     await self._check_rollback()
         except RolledBack:
@@ -217,7 +203,7 @@ class AsyncWatchReplies:
     async def _check_rollback(self) -> None:
         seen = self._highest_seen
         if await is_rolled_back(partial(self._core.ask, api.RANGE), self._request.key, seen):
-            raise self._fail(RolledBack.below(seen, to_text(self._request)))
+            raise self._fail(RolledBack.below(seen, to_text(self._request))) from None
 
     def step_now(self) -> rpc.WatchResponse | None:
         """The same with what has come already, see `has_more`: plain replies all as one, which joined messages are to
@@ -330,13 +316,16 @@ class AsyncWatchReplies:
                 await self._check_rollback()
             self.seen = max(self.seen, created.header.revision)
 
-    async def _read(self) -> rpc.WatchResponse | None:
-        """What comes next; None when the stream has ended and is to be opened again."""
+    async def _read(self, probe_at: float | None = None) -> rpc.WatchResponse | None:
+        """What comes next; None when the stream has ended and is to be opened again, or was quiet until `probe_at`."""
         call = self._call
         if call is None:
             return None  # it has just been closed
         try:
-            message = await call.read()
+            message = await call.read(probe_at)
+        except TimeoutError:
+            await self._probe(call)
+            return None
         except RpcError as error:
             self._on_end(error)
             return None

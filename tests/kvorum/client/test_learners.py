@@ -6,6 +6,8 @@ from contextlib import closing
 import pytest
 
 from kvorum import AsyncClient, Client, Refused
+from kvorum.client import api
+from kvorum.pb.rpc_pb2 import RangeRequest
 from loadtest.launcher import Kind, Server
 from tests.servers import start_kvorum
 
@@ -58,9 +60,10 @@ def test_single_renewal(db, voter):
     assert db.keep_alive_once(voter.grant_lease(60)).TTL == 60
 
 
-def test_snapshot(db, tmp_path):
-    db.snapshot(tmp_path / "backup")
-    assert (tmp_path / "backup").stat().st_size
+def test_streamed_range(db, voter):
+    voter.put("streamed", "v")
+    replies = db.replies(api.RANGE_STREAM, RangeRequest(key=b"streamed"))
+    assert [kv.value for reply in replies for kv in reply.range_response.kvs] == [b"v"]
 
 
 def test_leasing(db, voter):

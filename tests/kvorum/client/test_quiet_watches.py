@@ -1,8 +1,10 @@
 """A watch without events requests progress, so that it can resume after a compaction."""
 
+import asyncio
+
 import pytest
 
-from kvorum import Client, Timeout
+from kvorum import AsyncClient, Client, Timeout
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.launcher import wait_until
 from tests.servers import start_gateway
@@ -39,3 +41,17 @@ def test_progress_that_overtakes_an_event_does_not_drop_it(db):
         early = rpc.WatchResponse(header=rpc.ResponseHeader(revision=revision), watch_id=-1).SerializeToString()
         watch._inner._call.pending.extendleft([early, early])
         assert watch.next(10).events[0].kv.mod_revision == revision
+
+
+def test_an_uninterrupted_wait_requests_progress(server, monkeypatch):
+    monkeypatch.setattr("kvorum.client.watching.QUIET_S", 0.05)
+
+    async def main():
+        async with AsyncClient(server.address, timeout=30) as db, db.watch("quiet") as watch, asyncio.timeout(30):
+            waiting = asyncio.ensure_future(anext(watch))
+            revision = (await db.put("other", "")).revision
+            while watch.revision < revision:
+                await asyncio.sleep(0.01)
+            assert (await db.put("quiet", "v")).revision == (await waiting).revision
+
+    asyncio.run(main())
