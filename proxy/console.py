@@ -6,6 +6,7 @@ A browser is whom its calls show it to be: a tenant sees its own keys, and its o
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import asdict
 from typing import Any, Final
 
 import orjson
@@ -139,14 +140,16 @@ def use_of_tenant(tenant: Tenant, figures: Figures) -> dict[str, Any]:
     def own(name: str) -> int | None:
         return next((number for labels, number in figures.get(name, ()) if labels == [tenant.name]), None)
 
-    limits = tenant.limits
     return {
         "tenant": tenant.name,
         "requests": own("kvorum_grpc_proxy_tenant_requests_total"),
         "watches": own("kvorum_grpc_proxy_tenant_watches"),
         "keys": own("kvorum_grpc_proxy_tenant_keys"),
         "bytes": own("kvorum_grpc_proxy_tenant_bytes"),
-        "limits": {name: getattr(limits, name) for name in ("requests_per_second", "watches", "keys", "bytes")},
+        "leases": own("kvorum_grpc_proxy_tenant_leases"),
+        "written_bytes": own("kvorum_grpc_proxy_tenant_written_bytes_total"),
+        "read_bytes": own("kvorum_grpc_proxy_tenant_read_bytes_total"),
+        "limits": asdict(tenant.limits),
         "refused": {
             limit: count
             for (name, limit), count in figures.get("kvorum_grpc_proxy_tenant_refused_total", ())
