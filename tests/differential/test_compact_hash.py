@@ -1,6 +1,6 @@
 """Rows C and H: Compact, HashKV and Hash."""
 
-import os
+import random
 
 from google_crc32c import value as crc32c
 
@@ -106,7 +106,7 @@ def test_C8_a_restart_keeps_the_compaction(fresh: Side) -> None:
 
 def test_C10_defragment_gives_the_space_back(fresh: Side) -> None:
     for _ in range(60):
-        at = fresh.put("a", os.urandom(100_000)).header.revision
+        at = fresh.put("a", random.randbytes(100_000)).header.revision
     wait_until(lambda: fresh(StatusRequest()).dbSize > 5_000_000, "dbSize to count what was written")
     fresh(CompactionRequest(revision=at, physical=True))
     fresh(DefragmentRequest())

@@ -1,6 +1,7 @@
 """Relays between members: bytes pass, stand still in the blocked direction alone, and pass later."""
 
 import os
+import random
 import socket
 import subprocess
 import sys
@@ -148,7 +149,7 @@ def test_dropped_connections_can_be_made_again(pair: Pair) -> None:
 
 def test_a_fast_sender_is_held_back_and_loses_nothing(pair: Pair) -> None:
     one, other = pair.connected()
-    data = os.urandom(1 << 20) * 32
+    data = random.randbytes(1 << 20) * 32
     one.settimeout(QUIET_S)
     sent = 0
     with pytest.raises(TimeoutError):  # the relay does not take what nobody reads

@@ -4,7 +4,7 @@
 
 import base64
 import http.client
-import os
+import random
 import re
 from collections.abc import Iterator
 from functools import partial
@@ -28,8 +28,8 @@ INSTALLED = "installed a snapshot from the leader"
 def write(server: Server, count: int) -> None:
     """So many puts of large values: a log is cut after the store was flushed, which is every 16 MiB."""
     for _ in range(count):
-        value = base64.b64encode(os.urandom(VALUE_BYTES)).decode()
-        key = base64.b64encode(os.urandom(2)).decode()
+        value = base64.b64encode(random.randbytes(VALUE_BYTES)).decode()
+        key = base64.b64encode(random.randbytes(2)).decode()
         ask(server.address, "/v3/kv/put", {"key": key, "value": value}, PATIENCE_S)
 
 

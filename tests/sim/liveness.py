@@ -7,6 +7,8 @@ from tests.sim.clients import KEYS, Client
 from tests.sim.cluster import Broken, Cluster
 from tests.sim.member import Generation, SimulatedMember
 
+STALLED = "writes stalled"
+
 RECOVERY_S = 5.0
 INTERVAL_S = 0.5
 WRITES = 3
@@ -53,7 +55,7 @@ def check_one_bad_disk(cluster: Cluster) -> None:
     until_s = scheduler.now_s + limit_s
     while writer.committed < WRITES:
         if scheduler.now_s >= until_s:
-            raise Broken(f"only {writer.committed} writes were committed in {limit_s} s while {fault}")
+            raise Broken(f"{STALLED}: only {writer.committed} were committed in {limit_s} s while {fault}")
         writer.write()
         scheduler.run_until(scheduler.now_s + INTERVAL_S)
     victim.disk.sync_s = usual_s

@@ -25,6 +25,7 @@ from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import LogWriter
 from tests.node.raft.simulated_disk import SimulatedFile
 from tests.sim.database import DatabaseFiles
+from tests.sim.liveness import STALLED
 from tests.sim.run import run
 from tests.sim.trouble import Theme
 
@@ -179,22 +180,22 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
 @pytest.mark.parametrize(
     ("plant", "theme", "first"),
     [
-        (acknowledges_before_the_sync, Theme.ANYTHING, 1),
+        (acknowledges_before_the_sync, Theme.ANYTHING, 6),
         (responds_before_the_wal_sync, Theme.POWER, 1),
-        (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 1),
+        (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 6),
         (reads_without_a_read_index, Theme.ANYTHING, 1),
         (forgets_its_vote, Theme.ELECTIONS, 29),
-        (votes_for_a_shorter_log, Theme.ANYTHING, 1),
-        (applies_what_is_not_committed, Theme.ANYTHING, 1),
+        (votes_for_a_shorter_log, Theme.ANYTHING, 5),
+        (applies_what_is_not_committed, Theme.ANYTHING, 5),
         (writes_the_cursor_late, Theme.ANYTHING, 1),
-        (lets_leases_end_early_after_an_election, Theme.ANYTHING, 8),
+        (lets_leases_end_early_after_an_election, Theme.ANYTHING, 12),
         (begins_watches_one_late, Theme.ANYTHING, 3),
         (deletes_keys_of_a_lease_in_an_order_of_its_own, Theme.ANYTHING, 1),
         (says_flushed_before_it_is, Theme.ANYTHING, 18),
-        (sends_members_away_before_that_is_on_disk, Theme.MEMBERS, 22),
+        (sends_members_away_before_that_is_on_disk, Theme.MEMBERS, 24),
         (takes_quiet_hours_for_standing_still, Theme.ANYTHING, 1),
-        (trusts_what_can_be_read_after_a_failed_sync, Theme.DISKS, 5),
-        (writes_again_what_linux_has_given_up, Theme.DISKS, 5),
+        (trusts_what_can_be_read_after_a_failed_sync, Theme.DISKS, 8),
+        (writes_again_what_linux_has_given_up, Theme.DISKS, 8),
         (remembers_rights_that_were_taken, Theme.ANYTHING, 1),
         (takes_tokens_from_before_a_new_password, Theme.ANYTHING, 1),
         (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 1),
@@ -205,7 +206,8 @@ def test_a_planted_fault_is_found(plant: Callable[[Patch], None], theme: Theme, 
     plant(monkeypatch)
     for seed in range(first, first + SEEDS[theme]):
         outcome = run(seed, theme=theme)
-        if outcome.problems:
+        # A safety bug may also stall writes, but it must be found by a safety check.
+        if outcome.problems and (STALLED in outcome.problems[0]) == (plant is keeps_leading_with_a_hung_disk):
             print(f"{plant.__name__}: seed {seed}: {outcome.problems[0][-300:]}")
             assert not re.search(r"(Attribute|Name|Type)Error: ", outcome.problems[0]), "what is planted does not work"
             return

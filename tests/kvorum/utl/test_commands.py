@@ -1,6 +1,7 @@
 """The commands of `kvorumutl` that need no etcd beside them."""
 
 import os
+import random
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -65,7 +66,7 @@ def test_defrag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "member" / "db"
     path.parent.mkdir()
     with closing(Database(str(path))) as database:
-        rows = [(b"k%d" % number, os.urandom(1000)) for number in range(2000)]
+        rows = [(b"k%d" % number, random.randbytes(1000)) for number in range(2000)]
         database.write_apart(rows)
         database.flush()
         database.write_apart((row, None) for row, _ in rows)

@@ -1,6 +1,7 @@
 """Maintenance.Snapshot at the front: the file in parts, as the client takes them, and nothing left of it (MA20)."""
 
 import os
+import random
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
@@ -70,7 +71,7 @@ def front(tmp_path: Path) -> FrontUnderTest:
 
 @pytest.mark.parametrize("size", [4096, 32768, 32768 * 8, 32768 * 8 + 4096, 1_000_448])
 def test_parts_count_down_and_the_checksum_comes_by_itself(front: FrontUnderTest, size: int) -> None:
-    data = os.urandom(size)
+    data = random.randbytes(size)
     stream = Stream()
     front.open(stream)
     front.made(data)

@@ -1,0 +1,71 @@
+"""The WAL disk of a real member hangs: the others keep serving, and the member reports the stall until it recovers."""
+
+import http.client
+import math
+import time
+from contextlib import closing
+
+import pytest
+
+from loadtest import processes
+from loadtest.cluster import Cluster, RefusedError, ask
+from loadtest.launcher import Kind, Server, wait_until
+from tests.crash.sync_delay import SyncDelay
+
+
+def accepts_a_put(member: Server) -> bool:
+    try:
+        ask(member.address, "/v3/kv/put", {"key": "aw=="}, 0.5)
+    except (OSError, RefusedError):
+        return False
+    return True
+
+
+def readyz(member: Server) -> int:
+    """The status; a failure must name the WAL."""
+    with closing(http.client.HTTPConnection(member.address, timeout=30)) as connection:
+        connection.request("GET", "/readyz")
+        response = connection.getresponse()
+        assert response.status == 200 or b"WAL" in response.read()
+        return response.status
+
+
+@pytest.mark.parametrize("sync_s", [0.002, 0.0], ids=["threaded", "inline"])
+def test_the_cluster_survives_a_hung_leader_disk(tmp_path, sync_s):
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        delays = {member: SyncDelay(member) for member in cluster.members}
+        cluster.start()
+        leader = cluster.wait_for_leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        delays[leader].set(sync_s)
+        for _ in range(20):
+            wait_until(lambda: accepts_a_put(leader), "a put")
+        delays[leader].set(math.inf)
+        try:
+            began = time.monotonic()
+            assert not accepts_a_put(leader)
+            wait_until(lambda: accepts_a_put(follower), "a put under another leader")
+            print(f"writes resumed after {time.monotonic() - began:.1f} s")
+            wait_until(lambda: bool(leader.logged("WAL disk is stalled")), "the warning")
+            assert (readyz(leader), readyz(follower)) == (503, 200)
+        finally:
+            delays[leader].set(0.0)
+        wait_until(lambda: accepts_a_put(leader) and readyz(leader) == 200, "the recovery")
+
+
+def test_a_single_member_is_not_restarted_for_a_hung_disk(tmp_path):
+    with closing(Server(Kind.KVORUM, tmp_path)) as member:
+        delay = SyncDelay(member)
+        member.start()
+        children = processes.children(member.pid)
+        delay.set(math.inf)
+        try:
+            assert not accepts_a_put(member)
+            assert readyz(member) == 503
+            wait_until(
+                lambda: len(member.logged("WAL disk is stalled")) >= 3, "a stall beyond the supervisor's timeout"
+            )
+        finally:
+            delay.set(0.0)
+        wait_until(lambda: accepts_a_put(member) and readyz(member) == 200, "the recovery")
+        assert processes.children(member.pid) == children
