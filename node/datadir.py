@@ -22,8 +22,11 @@ FILE_MODE: Final = 0o600
 LOCK_PATIENCE_S: Final = 2.0
 """A member killed a moment ago holds its lock until the kernel has ended its last process."""
 
+LOST_AND_FOUND: Final = "lost+found"
+"""Created by mkfs at the root of a volume."""
+
 _LOCK_RETRY_S: Final = 0.02
-_OWN: Final = frozenset(("member", "fixtures"))
+_OWN: Final = frozenset(("member", "fixtures", LOST_AND_FOUND))
 
 
 class DataDirError(Exception):
@@ -36,6 +39,7 @@ def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
     Raises DataDirError.
     """
     try:
+        reject_etcd(data_dir)
         _touch_directory(data_dir, log)
         _warn_of_foreign_files(data_dir, log)
         for name in ("member", "member/snap"):
@@ -43,6 +47,16 @@ def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
         _touch_directory(wal_dir or f"{data_dir}/member/wal", log)
     except PermissionError as error:  # of a look at what lies out of reach
         raise DataDirError(f"cannot access data directory: {failure('stat', Path(error.filename), error)}") from None
+
+
+def reject_etcd(data_dir: str) -> None:
+    """Raises DataDirError for a data directory of etcd."""
+    member = Path(data_dir, "member")
+    if (member / "snap" / "db").is_file() and not (member / "identity").exists():
+        raise DataDirError(
+            f"{data_dir} is a data directory of etcd: convert it with "
+            f"`kvorumutl migrate --from {data_dir} --data-dir NEW_DIR`"
+        )
 
 
 def lock(data_dir: str, patience_s: float = LOCK_PATIENCE_S) -> int:
@@ -77,8 +91,8 @@ def holds_log(wal_path: str) -> bool:
 
 
 def holds_database(db_path: str) -> bool:
-    """Whether there is a database, even an empty one."""
-    return any(path.name == "CURRENT" for path in _files(db_path))
+    """Whether there is a database, even an empty or damaged one."""
+    return any(path.name == "CURRENT" or path.suffix == ".sst" for path in _files(db_path))
 
 
 def _files(directory: str) -> list[Path]:

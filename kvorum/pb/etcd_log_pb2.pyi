@@ -155,9 +155,22 @@ class LoggedRequest(_message.Message):
     def __init__(self, ID: _Optional[int] = ..., old: _Optional[bytes] = ..., header: _Optional[_Union[LoggedHeader, _Mapping[str, object]]] = ..., range: _Optional[_Union[_rpc_pb2.RangeRequest, _Mapping[str, object]]] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping[str, object]]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping[str, object]]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping[str, object]]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping[str, object]]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping[str, object]]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping[str, object]]] = ..., lease_checkpoint: _Optional[_Union[_rpc_pb2.LeaseCheckpointRequest, _Mapping[str, object]]] = ..., auth_enable: _Optional[_Union[_rpc_pb2.AuthEnableRequest, _Mapping[str, object]]] = ..., auth_disable: _Optional[_Union[_rpc_pb2.AuthDisableRequest, _Mapping[str, object]]] = ..., authenticate: _Optional[_Union[LoggedAuthenticate, _Mapping[str, object]]] = ..., auth_status: _Optional[_Union[_rpc_pb2.AuthStatusRequest, _Mapping[str, object]]] = ..., auth_user_add: _Optional[_Union[_rpc_pb2.AuthUserAddRequest, _Mapping[str, object]]] = ..., auth_user_delete: _Optional[_Union[_rpc_pb2.AuthUserDeleteRequest, _Mapping[str, object]]] = ..., auth_user_get: _Optional[_Union[_rpc_pb2.AuthUserGetRequest, _Mapping[str, object]]] = ..., auth_user_change_password: _Optional[_Union[_rpc_pb2.AuthUserChangePasswordRequest, _Mapping[str, object]]] = ..., auth_user_grant_role: _Optional[_Union[_rpc_pb2.AuthUserGrantRoleRequest, _Mapping[str, object]]] = ..., auth_user_revoke_role: _Optional[_Union[_rpc_pb2.AuthUserRevokeRoleRequest, _Mapping[str, object]]] = ..., auth_user_list: _Optional[_Union[_rpc_pb2.AuthUserListRequest, _Mapping[str, object]]] = ..., auth_role_list: _Optional[_Union[_rpc_pb2.AuthRoleListRequest, _Mapping[str, object]]] = ..., auth_role_add: _Optional[_Union[_rpc_pb2.AuthRoleAddRequest, _Mapping[str, object]]] = ..., auth_role_delete: _Optional[_Union[_rpc_pb2.AuthRoleDeleteRequest, _Mapping[str, object]]] = ..., auth_role_get: _Optional[_Union[_rpc_pb2.AuthRoleGetRequest, _Mapping[str, object]]] = ..., auth_role_grant_permission: _Optional[_Union[_rpc_pb2.AuthRoleGrantPermissionRequest, _Mapping[str, object]]] = ..., auth_role_revoke_permission: _Optional[_Union[_rpc_pb2.AuthRoleRevokePermissionRequest, _Mapping[str, object]]] = ..., cluster_version_set: _Optional[bytes] = ..., cluster_member_attr_set: _Optional[bytes] = ..., downgrade_info_set: _Optional[bytes] = ..., downgrade_version_test: _Optional[bytes] = ...) -> None: ...
 
 class OldRequest(_message.Message):
-    __slots__ = ("ID", "method")
+    __slots__ = ("ID", "method", "path")
     ID_FIELD_NUMBER: _ClassVar[int]
     METHOD_FIELD_NUMBER: _ClassVar[int]
+    PATH_FIELD_NUMBER: _ClassVar[int]
     ID: int
     method: str
-    def __init__(self, ID: _Optional[int] = ..., method: _Optional[str] = ...) -> None: ...
+    path: bytes
+    def __init__(self, ID: _Optional[int] = ..., method: _Optional[str] = ..., path: _Optional[bytes] = ...) -> None: ...
+
+class SnapFile(_message.Message):
+    __slots__ = ("snapshot",)
+    class Snapshot(_message.Message):
+        __slots__ = ("store",)
+        STORE_FIELD_NUMBER: _ClassVar[int]
+        store: bytes
+        def __init__(self, store: _Optional[bytes] = ...) -> None: ...
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    snapshot: SnapFile.Snapshot
+    def __init__(self, snapshot: _Optional[_Union[SnapFile.Snapshot, _Mapping[str, object]]] = ...) -> None: ...

@@ -14,7 +14,7 @@ _CLUSTER: Final = "http://localhost:2380"
 
 _NEW_MEMBER: Final = (
     text("data-dir", "Where its data goes: a directory that is missing or empty; NAME.kvorum by default."),
-    text("wal-dir", "Where its log goes, if not into the data directory; must not exist."),
+    text("wal-dir", "Separate WAL directory of the new member; must be missing or empty."),
     text("name", "The member's name.", "default"),
     text("initial-cluster", "All members of the new cluster: NAME=URL,…", f"default={_CLUSTER}"),
     text("initial-cluster-token", "The new cluster's token.", "etcd-cluster"),
@@ -40,12 +40,14 @@ _SNAPSHOT: Final = Command(
             "FILE",
             (
                 *_NEW_MEMBER,
+                text("from-wal-dir", "WAL directory of the data directory to restore, if it has a separate one."),
                 switch("skip-hash-check", "Take a file without a checksum, too: one copied from a data directory."),
                 Flag("bump-revision", UINT, 0, "How much to add to the revision, so that no client has seen it yet."),
                 switch("mark-compacted", "Compact what lies before the new revision; needed with --bump-revision."),
                 Flag("initial-memory-map-size", UINT, 0, "Ignored with a warning: no database is mapped into memory."),
             ),
-            more="Each member of the new cluster is made of the same file, under its own name.",
+            more="Each member of the new cluster is made of the same file, under its own name. "
+            "FILE may also be the data directory of a stopped kvorum member, or only its store (member/db).",
         ),
     ),
 )
@@ -84,6 +86,13 @@ ROOT: Final = Command(
             "Give back the space that deleted and overwritten data takes on the disk of a stopped member.",
             "kvorum.utl.defrag:defrag",
             flags=(text("data-dir", "The member's data directory."),),
+        ),
+        Command(
+            "verify",
+            "Check the WAL and the store of a stopped member for damage, without changing them.",
+            "kvorum.utl.verify:verify",
+            "DATA_DIR",
+            (text("wal-dir", "The member's WAL directory, if it has a separate one."),),
         ),
         completion.command("kvorumutl"),
         Command("version", "Tell the versions of this tool and of the API.", "kvorum.cli.about:version"),

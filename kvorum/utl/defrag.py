@@ -12,6 +12,7 @@ from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.datadir import DataDirError
 from kvorum.utl.files import patience_s, told
+from kvorum.utl.stopped_member import read_store
 
 
 def defrag(call: Call) -> None:
@@ -37,6 +38,8 @@ def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
         raise DataDirError(f"{data_dir} is no data directory of kvorum: it has no database in member/db")
     lock = datadir.lock(data_dir, patience_s)
     try:
+        with read_store(Path(path)) as unchanged:  # a damaged store stays as it is
+            unchanged.verify()
         database = Database(path)
         try:
             before = database.size_bytes

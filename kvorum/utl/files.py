@@ -13,6 +13,7 @@ from typing import Final
 
 from kvorum.cli.commands import Call, Failed, reason
 from kvorum.endings import StartFailed
+from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.backup.page import Damaged
 from kvorum.node.datadir import DataDirError, failure
 from kvorum.node.raft.wal.errors import LogError
@@ -36,13 +37,13 @@ def told(call: str) -> Iterator[None]:
     except (StartFailed, DataDirError, Damaged, LogError, ValueError) as error:
         raise Failed(str(error)) from error
     except Exception as error:
-        if type(error) is not Exception:  # the database raises that itself, and names the reason in its text alone
+        if not is_database_error(error):
             raise
         raise Failed(str(error)) from error
 
 
 @contextmanager
-def locked(path: Path, patience_s: float, *, alone: bool = False) -> Iterator[int]:
+def locked(path: Path, patience_s: float, *, alone: bool = False, holder: str = "etcd") -> Iterator[int]:
     """The file, open to be read. No etcd writes to it meanwhile, and with `alone` nobody reads it either.
 
     Raises DataDirError if it is still in use after `patience_s`.
@@ -56,7 +57,7 @@ def locked(path: Path, patience_s: float, *, alone: bool = False) -> Iterator[in
                 break
             except BlockingIOError:
                 if time.monotonic() >= until_s:
-                    raise DataDirError(f"{path} is in use: stop etcd first, with SIGTERM") from None
+                    raise DataDirError(f"{path} is in use: stop {holder} first, with SIGTERM") from None
                 time.sleep(_RETRY_S)
         yield descriptor
     finally:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.flags import BadFlag
 from kvorum.log import Level, LogFormat, Logger, LogSettings
@@ -12,6 +14,7 @@ from kvorum.utl import migrate as migrating
 from kvorum.utl import restore as restoring
 from kvorum.utl.files import patience_s, told
 from kvorum.utl.new_member import NewMember
+from kvorum.utl.restore_store import Source, restore_store
 
 
 def restore(call: Call) -> None:
@@ -24,9 +27,16 @@ def restore(call: Call) -> None:
     log = _log()
     if given["initial-memory-map-size"]:
         log.warn("--initial-memory-map-size has no effect: kvorum maps no database into memory")
-    how = restoring.How(given["skip-hash-check"], given["bump-revision"])
+    path = Path(given.arguments[0])
     with told("open"):
-        restoring.restore(given.arguments[0], _member(call), how, Resolver(log), log)
+        if given["from-wal-dir"] and not (path / "member").is_dir():
+            raise Failed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
+        if path.is_dir():
+            source = Source(path, given["from-wal-dir"], patience_s(call))
+            restore_store(source, _member(call), given["bump-revision"], Resolver(log), log)
+        else:
+            how = restoring.How(given["skip-hash-check"], given["bump-revision"])
+            restoring.restore(given.arguments[0], _member(call), how, Resolver(log), log)
 
 
 def migrate(call: Call) -> None:

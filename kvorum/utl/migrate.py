@@ -27,6 +27,7 @@ from kvorum.progress import Progress
 from kvorum.resolver import Resolve
 from kvorum.utl.files import locked
 from kvorum.utl.new_member import NewMember, make_data_dir
+from kvorum.utl.v2_keys import warn_of_v2_keys
 
 _CHANGE: Final = 1
 _ADDS: Final = (0, 3)
@@ -70,6 +71,7 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
                     last_term=written.last_term,
                     last_index=written.last_index,
                 )
+        warn_of_v2_keys(snap, written, log)
         log.info("taking over the data of etcd", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
         revision = make_data_dir(member, identity, _Fill(file, index, _cluster_version(file), written), log)
     executed = 0 if written is None else max(0, written.last_index - index)

@@ -54,11 +54,18 @@ class NewMember(NamedTuple):
         """Who it is, once it is certain that its directory can be made. Raises StartFailed and DataDirError."""
         check_founder(self.name, self.cluster, self.advertised, resolve)
         data_dir = Path(self.data_dir)
-        if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
+        if not _is_unused(data_dir, Path(self.wal_path)):
             raise DataDirError(f'data-dir "{data_dir}" not empty or could not be read')
-        if self.wal_dir and Path(self.wal_dir).exists():
+        if self.wal_dir and not _is_unused(Path(self.wal_dir)):
             raise DataDirError(f'wal-dir "{self.wal_dir}" exists')
         return founder(self.name, self.cluster, self.cluster_token)
+
+
+def _is_unused(path: Path, allowed: Path | None = None) -> bool:
+    """Whether a directory is missing or empty. It may be a mount point, and `allowed` one inside it."""
+    if not path.is_dir():
+        return not path.exists()
+    return all(child.name == datadir.LOST_AND_FOUND or child == allowed for child in path.iterdir())
 
 
 def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) -> int:
@@ -67,12 +74,19 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     Raises DataDirError, OSError and what `fill` raises.
     """
     was_there = Path(member.data_dir).exists()
+    wal_was_there = Path(member.wal_path).exists()
     try:
         datadir.prepare(member.data_dir, member.wal_dir, log)
         revision = _fill(member, identity, fill)
         write_identity(member.data_dir, identity)
     except BaseException:
-        for made in (f"{member.data_dir}/member" if was_there else member.data_dir, member.wal_path):
+        created = [f"{member.data_dir}/member" if was_there else member.data_dir]
+        if wal_was_there:
+            for file in filter(Path.is_file, Path(member.wal_path).iterdir()):
+                file.unlink()
+        else:
+            created.append(member.wal_path)
+        for made in created:
             with suppress(FileNotFoundError):
                 shutil.rmtree(made)
         raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Container, Iterable
-from typing import Final
+from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -27,7 +27,6 @@ from kvorum.node.apply.mvcc.rows import (
     versions_of,
 )
 from kvorum.node.backup.page import Damaged
-from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
@@ -41,10 +40,17 @@ _SCHEDULED: Final = struct.Struct(">q")
 _FINISHED: Final = struct.Struct(">qQ")  # the revision, and how many bytes compactions have freed: here none
 
 
+class Buckets(Protocol):
+    """Rows in etcd's layout; `BackupDatabase` reads them from a file."""
+
+    def rows(self, name: bytes, /) -> Iterable[tuple[bytes, bytes]]:
+        """The rows of a bucket, in order."""
+
+
 class Import:
     """Fills the empty `database` from `file`; `keep` is then called for the rest."""
 
-    def __init__(self, file: BackupDatabase, database: Database) -> None:
+    def __init__(self, file: Buckets, database: Database) -> None:
         self._file = file
         self._database = database
         self._attached: dict[bytes, int] = {}  # lease by key

@@ -8,25 +8,18 @@ which wrote the log: what it did and answered stays done.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.node.apply import alarms, lease
-from kvorum.node.apply.alarms import Alarms
-from kvorum.node.apply.auth import rows as auth_rows
 from kvorum.node.apply.auth.etcd_guard import EtcdGuard
-from kvorum.node.apply.auth.users import Users
-from kvorum.node.apply.lease import Lessor
-from kvorum.node.apply.machine import BrokenInvariant, Machine
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.mvcc.message import HeaderFields
-from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.snapshots.offline import OfflineStore, execute
 from kvorum.node.backup.page import Damaged
-from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack
+from kvorum.node.links.frames import ENTRY_HEADER, Process
 from kvorum.node.links.requests import Known, Op, pack_batch, pack_record, pack_user
-from kvorum.node.membership import Membership, Row
+from kvorum.node.membership import Row
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
 from kvorum.pb.internal_pb2 import ClusterVersion
@@ -38,8 +31,7 @@ LEASE_TTL_MIN_S: Final = 2
 """What the log names is raised to this, as by a member with the usual timings."""
 
 _NOBODY: Final = 0
-_OWN: Final = 1
-"""Incarnations: the requests are not this process's own, so nobody is answered."""
+"""The incarnation of the translated requests: no client waits for their responses."""
 
 _OPS: Final = {
     "put": Op.PUT,
@@ -98,27 +90,11 @@ class LogImport:
 
         `version` is that of etcd's cluster at the cursor, or empty where it had none yet. Raises Damaged.
         """
-        lessor = Lessor()
-        self._store = Store(database, lessor, HeaderFields(0, 0, 0))
-        lessor.restore(
-            *(_table(database, table) for table in (lease.LEASE_TABLE, lease.ATTACHED_TABLE, lease.CHECKPOINT_TABLE))
-        )
-        alarms_on = Alarms(_table(database, alarms.TABLE))
-        self._users = Users(_table(database, auth_rows.TABLE))
-        self._guard = EtcdGuard(self._users, lessor, alarms_on)
+        offline = OfflineStore(database)
+        self._store, self._users = offline.store, offline.users
+        self._guard = EtcdGuard(self._users, offline.lessor, offline.alarms)
         self._follow(version or _UNDECIDED)
-        self._machine = Machine(
-            member_id=0,
-            incarnation=_OWN,
-            store=self._store,
-            lessor=lessor,
-            membership=Membership(),
-            alarms=alarms_on,
-            users=self._users,
-            physical=_NobodyWaits(),
-            guard=self._guard,
-            may_grow=self._guard.may_grow,
-        )
+        self._machine = offline.machine(guard=self._guard, may_grow=self._guard.may_grow)
 
     def execute(self, entries: Iterable[LogEntry]) -> None:
         """Executes entries, which follow the cursor without a gap.
@@ -149,15 +125,7 @@ class LogImport:
         self._guard.is_lax = self._users.takes_any_range = (int(found[1]), int(found[2])) < _STRICT_SINCE
 
     def _execute(self, parts: list[bytes]) -> None:
-        machine = self._machine
-        machine.load(pack(Process.RAFT, Kind.ENTRIES, 0, b"".join(parts)))
-        try:
-            while not machine.step():
-                pass
-        except BrokenInvariant as error:
-            raise Damaged(f"the log cannot be executed: {error}") from error
-        self._store.commit(machine.cursor)
-        self._store.take_events()
+        execute(self._machine, b"".join(parts))
 
     def finish(self, own_rows: Iterable[Row], cursor: Cursor) -> int:
         """Writes these rows and the cursor that the store has from now on; returns the revision."""
@@ -165,17 +133,6 @@ class LogImport:
         self._store.commit(cursor)
         self._store.database.flush()
         return self._store.revision
-
-
-class _NobodyWaits:
-    """See PhysicalWaits."""
-
-    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
-        raise AssertionError("the log's requests have nobody who waits")
-
-
-def _table(database: Database, table: bytes) -> Iterator[tuple[bytes, bytes]]:
-    return database.committed(table, bytes((table[0] + 1,)))
 
 
 def _read(entry: LogEntry) -> LoggedRequest | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
@@ -37,8 +36,7 @@ from kvorum.node.apply.lease import Lessor
 from kvorum.node.apply.machine import Machine
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.errors import damage_behind, describe, is_database_error
+from kvorum.node.apply.mvcc.errors import damage_behind, describe, is_damage, is_database_error
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.own_requests import OwnRequests, split_replies
@@ -126,12 +124,12 @@ class Apply:
         self._health = StoreHealth(database, host, logger)
         self._scrubber = Scrubber(database)
         self._lessor.restore(
-            _table(database, lease.LEASE_TABLE),
-            _table(database, lease.ATTACHED_TABLE),
-            _table(database, lease.CHECKPOINT_TABLE),
+            database.table(lease.LEASE_TABLE),
+            database.table(lease.ATTACHED_TABLE),
+            database.table(lease.CHECKPOINT_TABLE),
         )
-        self._alarms = Alarms(_table(database, alarms.TABLE))
-        self._membership = Membership(_table(database, membership.TABLE))
+        self._alarms = Alarms(database.table(alarms.TABLE))
+        self._membership = Membership(database.table(membership.TABLE))
         self._outbox = Outbox(links.outlet, links.send)
         self._figures = ApplyFigures()
         self._times = Times(SlowLines(logger.warn, config.warning_apply_duration_s), self._figures, host.now)
@@ -152,7 +150,7 @@ class Apply:
             lessor=self._lessor,
             membership=self._membership,
             alarms=self._alarms,
-            users=Users(_table(database, auth_rows.TABLE)),
+            users=Users(database.table(auth_rows.TABLE)),
             physical=self._compactor,
             logged_in=lambda token, user: tokens.add(token, user, host.now()),
             apart=self._times.apart,
@@ -550,7 +548,8 @@ class Apply:
         try:
             self._store.commit(self._machine.cursor)
         except Exception as error:
-            if not is_database_error(error):
+            # A defragmentation that has found the damage responds before the member exits.
+            if not is_database_error(error) or (is_damage(error) and not self._figures.defrag_inflight):
                 raise
             self._postponed.wrote(everything=False)
             self._logger.error("cannot write to the database, trying again", error=str(error))
@@ -636,10 +635,6 @@ class Apply:
             self._backups.close()
             self._flusher.close()
             self._store.close()
-
-
-def _table(database: Database, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    return database.scan(prefix, bytes((prefix[0] + 1,)))
 
 
 def main(child: ChildContext) -> None:

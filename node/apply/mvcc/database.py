@@ -238,6 +238,10 @@ class Database:
         options = _up_to(end)
         return self._items(self._db.iter(options), start, options)
 
+    def table(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The committed rows of the table with this one-byte prefix."""
+        return self.committed(prefix, bytes((prefix[0] + 1,)))
+
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """The committed rows of [start, end), without values: 0.2 us a row."""
         options = _up_to(end)

@@ -152,8 +152,8 @@ def test_a_failed_write_is_repeated_after_a_while_only(apply: ApplyUnderTest, wr
     assert 0 < apply.apply.patience_s() <= process.TICK_S
 
 
-@pytest.mark.parametrize("error", [OSError("other")])
-def test_an_error_that_is_not_the_database_s_ends_the_process(
+@pytest.mark.parametrize("error", [Exception("Corruption: block checksum mismatch"), OSError("other")])
+def test_another_failure_of_the_database_ends_the_process(
     apply: ApplyUnderTest, writes: FailingWrites, error: Exception
 ) -> None:
     apply.lead()

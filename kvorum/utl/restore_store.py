@@ -1,0 +1,108 @@
+"""A new cluster's member made from the store of a stopped kvorum member, whose WAL may be damaged."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.log import Logger
+from kvorum.node import datadir
+from kvorum.node.apply.backup_file import buckets
+from kvorum.node.apply.backup_import import Import
+from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
+from kvorum.node.apply.snapshots.offline import OfflineStore, execute
+from kvorum.node.datadir import DataDirError
+from kvorum.node.identity import read_identity
+from kvorum.node.links.frames import ENTRY_HEADER
+from kvorum.node.membership import Row
+from kvorum.node.raft.core.messages import Entry
+from kvorum.node.raft.wal.errors import LogError
+from kvorum.node.start.data_check import METADATA
+from kvorum.progress import Progress
+from kvorum.resolver import Resolve
+from kvorum.utl.new_member import NewMember, make_data_dir
+from kvorum.utl.stopped_member import read_store, stopped
+from kvorum.utl.wal_salvage import entries_after
+
+_COPY_ROWS: Final = 100
+
+
+class Source(NamedTuple):
+    """`path` is a data directory, or only its `member/db`; `wal_dir` is empty for the default."""
+
+    path: Path
+    wal_dir: str
+    timeout_s: float
+
+
+def restore_store(source: Source, member: NewMember, bump_revision: int, resolve: Resolve, log: Logger) -> None:
+    """Makes the data directory, or leaves nothing. Raises StartFailed, DataDirError, Damaged and OSError."""
+    identity = member.found(resolve)
+    datadir.reject_etcd(str(source.path))
+    is_data_dir = (source.path / "member").is_dir()
+    db_path = source.path / "member" / "db" if is_data_dir else source.path
+    with stopped(db_path.resolve().parent, source.timeout_s), read_store(db_path) as store:
+        if is_data_dir:
+            entries = _unapplied(source, store.position.cursor, log)
+        else:
+            entries = []
+            log.warn(
+                "restoring the store without its WAL: unless the member was stopped cleanly, recent writes are lost",
+                revision=store.position.revision,
+            )
+
+        def fill(database: Database, members: Iterable[Row], cursor: Cursor) -> int:
+            with _caught_up(store, entries, member) as complete, Progress("restoring", 0) as progress:
+                return Import(_StoreBuckets(complete, progress), database).run(bump_revision, members, cursor)
+
+        log.info("restoring snapshot", path=str(db_path), wal_dir=member.wal_path, data_dir=member.data_dir)
+        revision = make_data_dir(member, identity, fill, log)
+    log.info("restored snapshot", data_dir=member.data_dir, revision=revision, entries_from_wal=len(entries))
+
+
+def _unapplied(source: Source, cursor: Cursor, log: Logger) -> list[Entry]:
+    # Only a WAL from elsewhere can be another member's, and the identity file may be the damaged part.
+    owner = read_identity(str(source.path)) if source.wal_dir else None
+    metadata = None if owner is None else METADATA.pack(owner.member_id, owner.cluster_id)
+    try:
+        return entries_after(Path(source.wal_dir or source.path / "member" / "wal"), cursor, metadata, log)
+    except LogError as error:
+        raise DataDirError(
+            f"{error}. Writes after entry {cursor.index} may be lost. To accept that, restore "
+            f"{source.path}/member/db instead; if the WAL is elsewhere, specify --from-wal-dir"
+        ) from error
+
+
+@contextmanager
+def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iterator[Database]:
+    """The store after these entries: a temporary copy, because the original must not change."""
+    if not entries:
+        yield store
+        return
+    with tempfile.TemporaryDirectory(dir=f"{member.data_dir}/member") as path:
+        with closing(Database(path)) as copy:
+            rows = store.committed(b"", ROWS_END)
+            while batch := list(islice(rows, _COPY_ROWS)):
+                copy.write_apart(batch)
+        with closing(Database(path)) as copy:  # reopened to load the copied cursor
+            machine = OfflineStore(copy).machine()
+            for term, index, type_, data in entries:
+                execute(machine, ENTRY_HEADER.pack(index, term, type_, len(data)) + data)
+            yield copy
+
+
+class _StoreBuckets:
+    """`Buckets` of a store: the rows that a snapshot of it would hold."""
+
+    def __init__(self, store: Database, progress: Progress) -> None:
+        self._buckets = dict(buckets(store))
+        self._progress = progress
+
+    def rows(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for row in self._buckets.pop(name):
+            self._progress.advance(1)
+            yield row

@@ -1,0 +1,94 @@
+"""`verify`: checks the identity, WAL and store of a stopped member, and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.node import datadir
+from kvorum.node.apply.mvcc.database import ROWS_END, Cursor
+from kvorum.node.apply.mvcc.errors import REMEDY
+from kvorum.node.apply.mvcc.rows import CURRENT
+from kvorum.node.datadir import DataDirError
+from kvorum.node.identity import MemberIdentity, read_identity
+from kvorum.node.raft.wal.read_only import read_log
+from kvorum.node.raft.wal.replay import Replay
+from kvorum.node.start import data_check
+from kvorum.progress import Progress
+from kvorum.utl.files import patience_s, told
+from kvorum.utl.stopped_member import read_store, stopped
+
+
+def verify(call: Call) -> None:
+    """`verify DATA_DIR`"""
+    if len(call.given.arguments) != 1:
+        raise Failed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
+    data_dir = call.given.arguments[0]
+    with told("open"), stopped(Path(data_dir, "member"), patience_s(call)):
+        datadir.reject_etcd(data_dir)
+        if not Path(data_dir, "member").is_dir():
+            raise DataDirError(f"{data_dir} is not a data directory: it has no subdirectory member")
+        checks = _Checks(data_dir, call.given["wal-dir"])
+        passed = [_report("identity", checks.identity), _report("WAL", checks.wal), _report("store", checks.store)]
+        if all(passed) and _report("consistency", checks.consistency):
+            return
+    message = f"{data_dir} is damaged: {REMEDY}"
+    if passed[-1]:
+        message += f". If no other member has the data, try `kvorumutl snapshot restore {data_dir}`"
+    raise Failed(message)
+
+
+def _report(name: str, check: Callable[[], str]) -> bool:
+    try:
+        with told("read"):
+            summary = check()
+    except (Failed, data_check.LogMismatch) as error:
+        print(f"{name}: FAILED: {error}", flush=True)
+        return False
+    print(f"{name}: ok ({summary})", flush=True)
+    return True
+
+
+class _Checks:
+    """Each check returns a summary or raises; `consistency` uses what the others have read."""
+
+    def __init__(self, data_dir: str, wal_dir: str) -> None:
+        self._data_dir = data_dir
+        self._wal_path = wal_dir or f"{data_dir}/member/wal"
+        self._db_path = f"{data_dir}/member/db"
+        self._identity: MemberIdentity | None = None
+        self._replay: Replay | None = None
+        self._cursor = Cursor()
+
+    def identity(self) -> str:
+        self._identity = read_identity(self._data_dir)
+        if self._identity is None:
+            raise DataDirError(f"{self._data_dir}/member/identity is missing")
+        return f"member {self._identity.member_id:x} of cluster {self._identity.cluster_id:x}"
+
+    def wal(self) -> str:
+        self._replay = read_log(Path(self._wal_path))
+        if self._replay is None:
+            raise DataDirError(f"there is no WAL in {self._wal_path}; if it is elsewhere, specify --wal-dir")
+        torn = "; the next start drops an unacknowledged torn write" if self._replay.torn else ""
+        return f"last entry {self._replay.entries.last_index}{torn}"
+
+    def store(self) -> str:
+        self._db_path = data_check.pending_snapshot(f"{self._data_dir}/member/snap", self._replay) or self._db_path
+        keys = 0
+        with read_store(Path(self._db_path)) as database, Progress("verifying", database.size_bytes) as progress:
+            for row, value in database.committed(b"", ROWS_END):
+                keys += row.startswith(CURRENT)
+                progress.advance(len(row) + len(value))
+            self._cursor, revision, _ = database.position
+        return f"entry {self._cursor.index}, revision {revision}, {keys} keys"
+
+    def consistency(self) -> str:
+        identity, replay, cursor, wal_path = self._identity, self._replay, self._cursor, self._wal_path
+        assert identity is not None and replay is not None
+        data_check.check_owner(
+            replay.metadata, identity.member_id, identity.cluster_id, data_dir=self._data_dir, wal_path=wal_path
+        )
+        data_check.check_replay(replay, cursor.index, cursor.term, db_path=self._db_path, wal_path=wal_path)
+        return f"{replay.entries.last_index - cursor.index} entries to replay at the next start"

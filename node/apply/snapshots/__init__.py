@@ -1,0 +1,1 @@
+"""Copies of the store: for followers, backups and restores."""

@@ -1,0 +1,64 @@
+"""The state machine without a member around it, for tools that execute log entries on a store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvorum.node import membership
+from kvorum.node.apply import alarms, lease
+from kvorum.node.apply.auth import rows as auth_rows
+from kvorum.node.apply.auth.guard import Guard
+from kvorum.node.apply.auth.users import Users
+from kvorum.node.apply.machine import BrokenInvariant, Machine
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.message import HeaderFields
+from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.backup.page import Damaged
+from kvorum.node.check import has_put
+from kvorum.node.links.frames import Kind, Process, pack
+from kvorum.pb.rpc_pb2 import TxnRequest
+
+
+class OfflineStore:
+    """The replicated state that a database holds."""
+
+    def __init__(self, database: Database) -> None:
+        self.lessor = lease.Lessor()
+        self.store = Store(database, self.lessor, HeaderFields(0, 0, 0))
+        self.lessor.restore(*map(database.table, (lease.LEASE_TABLE, lease.ATTACHED_TABLE, lease.CHECKPOINT_TABLE)))
+        self.alarms = alarms.Alarms(database.table(alarms.TABLE))
+        self.users = Users(database.table(auth_rows.TABLE))
+
+    def machine(self, guard: Guard | None = None, may_grow: Callable[[TxnRequest], bool] = has_put) -> Machine:
+        """A machine whose member id and incarnation match no request, so that it produces no responses."""
+        return Machine(
+            member_id=0,
+            incarnation=1,
+            store=self.store,
+            lessor=self.lessor,
+            membership=membership.Membership(self.store.database.table(membership.TABLE)),
+            alarms=self.alarms,
+            users=self.users,
+            physical=_NoClients(),
+            guard=guard,
+            may_grow=may_grow,
+        )
+
+
+def execute(machine: Machine, entries: bytes) -> None:
+    """Executes and commits entries, each an `ENTRY_HEADER` and its data. Raises Damaged."""
+    machine.load(pack(Process.RAFT, Kind.ENTRIES, 0, entries))
+    try:
+        while not machine.step():
+            pass
+    except BrokenInvariant as error:
+        raise Damaged(f"the log cannot be executed: {error}") from error
+    machine.store.commit(machine.cursor)
+    machine.store.take_events()
+
+
+class _NoClients:
+    """See PhysicalWaits."""
+
+    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
+        raise AssertionError("no client waits for a request that is executed offline")
