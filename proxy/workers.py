@@ -32,6 +32,7 @@ from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
 from kvorum.proxy.worker import Worker, namespaces_file
+from kvorum.runtime.liveness import BUSY_LIMIT_S, Activity, AwakeClock
 from kvorum.self_signed import CertificateFailed, provide_certificate
 from kvorum.socket_dir import SocketDir, make_socket_dir, shared_places
 from kvorum.spawn import STOP_SIGNALS, ChildProcess
@@ -221,6 +222,7 @@ class _Running:
     index: int
     process: ChildProcess
     line: socket.socket
+    activity: Activity
     heard_s: float
     limit_s: float = FIRST_WORD_S
     ready: bool = False
@@ -249,6 +251,7 @@ class Supervisor:
         self._due: dict[int, float] = {}
         """When a worker that died is started again."""
         self._said_ready = False
+        self._awake_s = AwakeClock(time.monotonic)
         self._signal: int | None = None
 
     def run(self) -> int:
@@ -283,7 +286,7 @@ class Supervisor:
         for index in range(self._config.workers):
             self._start(index, run_dir)
         while self._signal is None:
-            now = time.monotonic()
+            now = self._awake_s()
             for index in [index for index, at in self._due.items() if at <= now]:
                 del self._due[index]
                 self._start(index, run_dir)
@@ -308,7 +311,8 @@ class Supervisor:
             arguments = (worker, Lifeline(theirs.fileno(), BEAT_S), os.getpid())
             process = ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
             process.start()
-        self._workers[index] = _Running(index, process, ours, time.monotonic())
+        assert process.pid is not None
+        self._workers[index] = _Running(index, process, ours, Activity(process.pid), self._awake_s())
 
     def _turn(self, wake: int, timeout_s: float) -> bool:
         """One wait; False when the proxy gives up."""
@@ -321,13 +325,15 @@ class Supervisor:
         if wake in ready:
             for number in os.read(wake, 4096):
                 self._take(number)
-        now = time.monotonic()
+        now = self._awake_s()
         for worker in list(self._workers.values()):
             if worker.line.fileno() in ready:
                 self._hear(worker, now)
             if worker.process.sentinel in ready:
                 if not self._on_ended(worker, now):
                     return False
+            elif SILENCE_S / 2 < now - worker.heard_s <= BUSY_LIMIT_S and worker.activity.is_busy():
+                worker.limit_s = max(worker.limit_s, now - worker.heard_s + SILENCE_S)
             elif now - worker.heard_s > worker.limit_s:
                 self._logger.error("a worker is silent and is killed", worker=worker.index)
                 worker.heard_s = now

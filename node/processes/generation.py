@@ -3,12 +3,13 @@
 A member lives and dies as a whole, so one bad child ends its generation.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
 from kvorum.lifeline import Word
+from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 UNREADY_MAX: Final = 3
 """Generations in a row that may die before they are ready."""
@@ -41,9 +42,14 @@ class GenerationState(Enum):
 class _Child:
     heard_s: float
     limit_s: float
+    busy_s: float = 0.0  # how long after `heard_s` it was last seen busy
     ready: bool = False
     long_operation: str = ""
     last_error: str = ""
+
+    @property
+    def deadline_s(self) -> float:
+        return self.heard_s + self.busy_s + self.limit_s
 
 
 class Generation:
@@ -62,6 +68,7 @@ class Generation:
         """A message came from a child that has not ended."""
         child = self._children[name]
         child.heard_s = now_s
+        child.busy_s = 0.0
         child.limit_s = self._silence_limit_s
         match word:
             case Word.BEAT:
@@ -99,15 +106,20 @@ class Generation:
             how = f"exited with {exit_status}"
         self.fail(name, f"{error} ({how})" if error else how)
 
-    def check(self, now_s: float) -> None:
-        """Fail the generation if a child was silent for too long."""
+    def check(self, now_s: float, is_busy: Callable[[str], bool] = lambda _name: False) -> None:
+        """Fail the generation if a child has neither sent a heartbeat nor been busy for too long."""
         for name, child in self._children.items():
-            if not child.long_operation and now_s - child.heard_s >= child.limit_s:
-                self.fail(name, f"silent for {child.limit_s:g} s")
+            silent_s = now_s - child.heard_s
+            if child.long_operation or silent_s < child.limit_s / 2:
+                continue
+            if silent_s <= BUSY_LIMIT_S and is_busy(name):
+                child.busy_s = silent_s
+            if now_s >= child.deadline_s:
+                self.fail(name, f"silent for {child.limit_s + int(child.busy_s):g} s")
 
     def next_check_s(self) -> float | None:
         """When silence would next be too long; None while all are in long operations."""
-        due = [child.heard_s + child.limit_s for child in self._children.values() if not child.long_operation]
+        due = [child.deadline_s for child in self._children.values() if not child.long_operation]
         return min(due) if due else None
 
     def fail(self, name: str, reason: str) -> None:

@@ -28,6 +28,7 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.processes.child import ChildContext, HeldFile, Listener, Role, Serves, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, Restarts
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
+from kvorum.runtime.liveness import POLL_S, Activity, AwakeClock
 from kvorum.socket_dir import SocketDir
 from kvorum.spawn import STOP_SIGNALS
 
@@ -61,6 +62,7 @@ class _Running:
     name: str
     process: ForkedProcess
     line: socket.socket
+    activity: Activity
     alive: bool = True
     speaks: bool = True
     """Its end of the line is open."""
@@ -110,6 +112,7 @@ class Supervisor:
         self._signal_fd = -1
         self._poll = select.poll()
         self._served = False
+        self._awake_s = AwakeClock(time.monotonic)
 
     def run(self) -> Ending:
         """Run the member until it is stopped or given up. Called once, in the process's main thread.
@@ -139,7 +142,7 @@ class Supervisor:
         config = self._config
         if config.force_new_cluster or not (holds_log(config.wal_path) and holds_database(config.db_path)):
             return
-        check = Generation([_name(Role.APPLY, 0)], time.monotonic(), self._silence_limit_s)
+        check = Generation([_name(Role.APPLY, 0)], self._awake_s(), self._silence_limit_s)
         try:
             self._start_child(Role.APPLY, 0, CHECK_ENTRY, None, 0)
             self._watch(check, 0)
@@ -160,7 +163,7 @@ class Supervisor:
             run_dir = make_run_dir(self._config.data_dir)
             try:
                 begun_s = time.monotonic()
-                generation = self._start(run_dir, begun_s)
+                generation = self._start(run_dir, self._awake_s())
                 was_ready = self._watch(generation, number)
                 if generation.state is GenerationState.FINISHED:
                     self._log.warn("server error", error=REMOVED, reason=generation.reason)
@@ -239,7 +242,8 @@ class Supervisor:
             except OSError:
                 ours.close()
                 raise
-        self._children.append(_Running(role, _name(role, index), process, ours))
+        assert process.pid is not None
+        self._children.append(_Running(role, _name(role, index), process, ours, Activity(process.pid)))
         self._poll.register(process.sentinel, select.POLLIN)
         self._poll.register(ours, select.POLLIN)
 
@@ -255,10 +259,11 @@ class Supervisor:
     def _watch(self, generation: Generation, number: int) -> bool:
         """Watch until the generation fails or is to stop; whether it was ready meanwhile."""
         was_ready = False
+        activities = {child.name: child.activity for child in self._children}
         while self._signal is None and generation.state in (GenerationState.STARTING, GenerationState.READY):
             due_s = generation.next_check_s()
-            self._turn(generation, None if due_s is None else due_s - time.monotonic())
-            generation.check(time.monotonic())
+            self._turn(generation, POLL_S if due_s is None else min(POLL_S, due_s - self._awake_s()))
+            generation.check(self._awake_s(), lambda name: activities[name].is_busy())
             if generation.state is GenerationState.READY and not was_ready:
                 was_ready = True
                 self._say_ready(number)
@@ -284,9 +289,9 @@ class Supervisor:
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
 
-    def _turn(self, generation: Generation, timeout_s: float | None) -> None:
+    def _turn(self, generation: Generation, timeout_s: float) -> None:
         """One wait: take signals, messages and ends in."""
-        timeout_ms = None if timeout_s is None else max(0, int(timeout_s * 1000) + 1)
+        timeout_ms = max(0, int(timeout_s * 1000) + 1)
         ready = {fd for fd, _ in self._poll.poll(timeout_ms)}
         if self._signal_fd in ready:
             self._take_signals()
@@ -313,8 +318,7 @@ class Supervisor:
                 self._unregister_line(child)
                 return
             word, text = decode(packet)
-            now_s = time.monotonic()
-            generation.heard(child.name, word, text, now_s)
+            generation.heard(child.name, word, text, self._awake_s())
             if word is Word.LONG_BEGIN:
                 self._log.info("long operation begins", process=child.name, operation=text)
             elif word is Word.FAILED:

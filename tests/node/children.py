@@ -78,6 +78,11 @@ def main(child: ChildContext) -> None:
         for fd, _ in poller.poll(20):
             if fd in servers:
                 serve(servers[fd], child)
+        if told_once(child, "spin"):
+            until_s = time.monotonic() + 3
+            while time.monotonic() < until_s:
+                pass
+            lifeline.finished("done with long work")
         if told_once(child, "finish"):
             lifeline.finished("told to finish")
         if told_once(child, "restart"):

@@ -11,6 +11,7 @@ from kvorum.node.processes.generation import (
     GenerationState,
     Restarts,
 )
+from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 NAMES = ("apply", "raft", "watch", "front0")
 
@@ -43,6 +44,16 @@ def test_silence_of_one_child_fails_it() -> None:
         "apply",
         "silent for 10 s",
     )
+
+
+@pytest.mark.parametrize(("busy_until_s", "fails_at_s"), [(0, 10), (60, 70), (9999, BUSY_LIMIT_S + 10)])
+def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
+    generation = ready_generation()
+    for now_s in range(1, 1000):
+        generation.check(now_s, lambda _name, busy=now_s <= busy_until_s: busy)
+        if generation.state is GenerationState.FAILED:
+            break
+    assert now_s == fails_at_s
 
 
 def test_a_first_word_may_take_longer() -> None:

@@ -169,6 +169,28 @@ class TestOneFaultDomain:
         assert member.status() == 0
         assert member.count(READY) == 1
 
+    def test_a_member_that_was_paused_as_a_whole_is_not_restarted(self, make_member: MakeMember) -> None:
+        member = make_member(silence_s=3.0)
+        member.start()
+        raft = member.report("raft0")["pid"]
+        member.signal(signal.SIGSTOP)
+        os.kill(raft, signal.SIGSTOP)
+        paused_s = time.monotonic()
+        wait_until(lambda: time.monotonic() > paused_s + 3.2, "more than the limit to pass")
+        member.signal(signal.SIGCONT)
+        wait_until(lambda: time.monotonic() > paused_s + 3.4, "the supervisor to resume first")
+        os.kill(raft, signal.SIGCONT)
+        member.tell("finish-once-raft")
+        assert member.status() == 0
+        assert member.count(READY) == 1
+
+    def test_a_busy_child_is_not_restarted(self, make_member: MakeMember) -> None:
+        member = make_member(silence_s=2.0)
+        member.start()
+        member.tell("spin-once-watch")
+        assert member.status() == 0
+        assert member.count(READY) == 1
+
     def test_a_generation_that_is_asked_for_is_no_failure(self, member: Member) -> None:
         member.start()
         first = member.report("raft0")

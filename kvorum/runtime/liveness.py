@@ -1,0 +1,56 @@
+"""Tells a hung child process from one that is busy, or that was paused together with its supervisor."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+POLL_S: Final = 1.0
+"""A supervisor reads its `AwakeClock` at least this often."""
+
+BUSY_LIMIT_S: Final = 300.0
+"""A busy process may miss heartbeats for this long; after that it counts as stuck in a loop."""
+
+_BUSY_TICKS: Final = 3
+"""Clock ticks of CPU time between two samples. The idle threads of a deadlocked process use fewer."""
+
+
+class AwakeClock:
+    """Monotonic seconds without the time in which this process was paused (SIGSTOP, a frozen cgroup or VM)."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._now_s = self._read_s = monotonic()
+
+    def __call__(self) -> float:
+        before, self._read_s = self._read_s, self._monotonic()
+        self._now_s += min(self._read_s - before, POLL_S)
+        return self._now_s
+
+
+class Activity:
+    """Samples a process in /proc (proc_pid_stat(5))."""
+
+    def __init__(self, pid: int) -> None:
+        self._directory = Path("/proc", str(pid))
+        self._ticks: int | None = None
+
+    def is_busy(self) -> bool:
+        """Whether it has used CPU since the last call, or waits for a core or for the disk.
+
+        Other threads count too: in a write stall, RocksDB blocks the main thread while its own threads work.
+        """
+        try:
+            fields = _stat(self._directory)
+            before, self._ticks = self._ticks, int(fields[11]) + int(fields[12])
+            if fields[0] == b"R" or (before is not None and self._ticks - before >= _BUSY_TICKS):
+                return True
+            return any(_stat(thread)[0] == b"D" for thread in (self._directory / "task").iterdir())
+        except OSError:  # it has exited, or /proc is hidden: only its heartbeats count then
+            return False
+
+
+def _stat(directory: Path) -> list[bytes]:
+    """The fields after the process name, from the state on."""
+    return (directory / "stat").read_bytes().rpartition(b")")[2].split()
