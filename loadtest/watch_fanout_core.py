@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from kvorum.node.apply.feed import Feed
-from kvorum.node.apply.mvcc.history import KeyRanges
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.front.calls import Calls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
@@ -67,7 +67,7 @@ class NoTimer:
 
 def no_history(
     _from: int, /, *, max_rows: int, max_bytes: int, ranges: KeyRanges | None, want_prev: bool
-) -> tuple[list[RevisionChanges], int]:
+) -> HistorySteps:
     raise AssertionError("nobody is behind")
 
 

@@ -8,11 +8,11 @@ wanted) is announced as a gap, and watch takes it from history. So a missing eve
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from kvorum.errors import COMPACTED, ApiError
-from kvorum.node.apply.mvcc.history import KeyRanges
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.apply.mvcc.keyspace import interval
 from kvorum.node.links.events import (
     HistoryAsk,
@@ -30,7 +30,7 @@ MAX_ASKS: Final = 2
 
 
 class ReadHistory(Protocol):
-    """The store's `history`: whole revisions from `from_revision` on, and the revision they are complete to."""
+    """The store's `history_steps`: whole revisions from `from_revision` on, and the revision they are complete to."""
 
     def __call__(
         self,
@@ -41,7 +41,7 @@ class ReadHistory(Protocol):
         max_bytes: int,
         ranges: KeyRanges | None,
         want_prev: bool,
-    ) -> tuple[list[RevisionChanges], int]:
+    ) -> HistorySteps:
         """Raises ApiError(COMPACTED) when `from_revision` is below the compacted revision."""
         ...
 
@@ -64,6 +64,7 @@ class Feed:
         self._open = False
         self._items: list[bytes] = []
         self._asks: deque[MarkerAsk | HistoryAsk] = deque()
+        self._reading: Iterator[bytes | None] | None = None  # the response to the HistoryAsk, while it is read
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
         """What one atomic write has committed, in order; `with_prev` when previous values were looked up for all."""
@@ -126,7 +127,13 @@ class Feed:
                 self.wants_prev = ask.want_prev
                 items.append(encode_marker(ask.ask, revision, compacted, self._with_users()))
             else:
-                items.append(self._slice(ask, compacted))
+                self._reading = self._reading or self._slice(ask, compacted)
+                item = next(self._reading)
+                if item is None:
+                    asks.append(ask)  # behind any marker, so that new watches need not wait
+                else:
+                    self._reading = None
+                    items.append(item)
                 break
         if not items:
             return None
@@ -135,14 +142,20 @@ class Feed:
         self.pending_bytes = 0
         return payload
 
-    def _slice(self, ask: HistoryAsk, compacted: int) -> bytes:
+    def close(self) -> None:
+        """Releases the view of the database that an unfinished slice holds."""
+        self._reading = None
+
+    def _slice(self, ask: HistoryAsk, compacted: int) -> Iterator[bytes | None]:
+        """Yields None between steps, then the HISTORY item."""
         ranges = None if ask.ranges is None else KeyRanges(interval(*one) for one in ask.ranges)
         try:
-            revisions, to = self._history(
+            revisions, to = yield from self._history(
                 ask.start, max_rows=ask.max_rows, max_bytes=ask.max_bytes, ranges=ranges, want_prev=ask.want_prev
             )
         except ApiError as error:
             if error.status is not COMPACTED:
                 raise
-            return encode_history(ask.ask, ask.start, 0, compacted, None, ask.want_prev)
-        return encode_history(ask.ask, ask.start, to, compacted, revisions, ask.want_prev)
+            yield encode_history(ask.ask, ask.start, 0, compacted, None, ask.want_prev)
+        else:
+            yield encode_history(ask.ask, ask.start, to, compacted, revisions, ask.want_prev)

@@ -27,13 +27,13 @@ CHECKPOINT_TABLE: Final = b"r"
 """Rows: CHECKPOINT_TABLE + 8 bytes of id -> seconds left (8 bytes, big-endian). Absent: all of the granted TTL."""
 
 MAX_TTL_S: Final = 9_000_000_000
-IN_FLIGHT: Final = 16
-PASS_S: Final = 0.5
-PASS_REVOKES: Final = 500
+IN_FLIGHT: Final = 256
+IN_FLIGHT_KEYS: Final = 512
+"""L22: revokes proposed and not applied, and their keys. A client's write waits behind these only: a few ms."""
 RETRY_S: Final = 3.0
 GAP_S: Final = 1.0
 TOGETHER: Final = 1000
-"""L22, L24, L31: revokes proposed and not applied; per pass; and how many may fall due within one second."""
+"""L24: how many leases a new leader lets fall due within one second."""
 
 CHECKPOINT_S: Final = 300.0
 """L27: leases with more than this left are checkpointed, and again after this time."""
@@ -110,8 +110,6 @@ class Lessor:
         self._slot_heap: list[int] = []  # the slots in use, and some that were
         self._due: deque[_Lease] = deque()  # their slot is past; some were renewed or revoked since
         self._in_flight: dict[int, float] = {}  # lease id -> when its revoke was proposed last
-        self._pass_began = -inf
-        self._pass_left = 0
         self._checkpoints = checkpoints
         self._planned: OrderedDict[_Lease, float] = OrderedDict()  # when to checkpoint, the earliest first
         self.outdated: dict[int, float] = {}
@@ -351,34 +349,36 @@ class Lessor:
             return list(self._leases)
         return [lease.id for lease in sorted(self._leases.values(), key=self._left_s)]
 
-    def expired(self, now: float, limit: int = PASS_REVOKES) -> list[int]:
+    @property
+    def backlog(self) -> bool:
+        """Whether expired leases wait for the revokes in flight."""
+        return bool(self._due)
+
+    def expired(self, now: float) -> list[int]:
         """Leases whose time is over: propose a revoke of each. Call it every turn, after the turn's keep-alives.
 
-        At most IN_FLIGHT of them are under way at any time, and `limit` are returned in half a second (L22). One that
-        has not been applied after RETRY_S is returned again (L31). None unless leadership is confirmed (L23).
+        IN_FLIGHT and IN_FLIGHT_KEYS bound the revokes in flight (L22). One that has not been applied after RETRY_S is
+        returned again (L31). None unless leadership is confirmed (L23).
         """
         self.turn(now)
         now = self._now
         if now >= self._valid_until:
             return []
-        if now - self._pass_began >= PASS_S:
-            self._pass_began = now
-            self._pass_left = limit
         in_flight = self._in_flight
         result = [lease_id for lease_id, asked_at in in_flight.items() if now - asked_at >= RETRY_S]
         kept = self._kept()
         self._collect(kept)
         due = self._due
-        while due and len(in_flight) < IN_FLIGHT and len(result) < self._pass_left:
+        keys = sum(len(self.keys_of(lease_id)) for lease_id in in_flight)
+        while due and len(in_flight) < IN_FLIGHT and keys < IN_FLIGHT_KEYS:
             lease = due.popleft()
             # -inf: revoked since; later than now: renewed since; in flight: it was in line twice.
             if -inf < lease.due_s <= kept and lease.id not in in_flight:
                 in_flight[lease.id] = now
                 result.append(lease.id)
-        del result[self._pass_left :]
+                keys += len(lease.keys or ())
         for lease_id in result:
             in_flight[lease_id] = now
-        self._pass_left -= len(result)
         return result
 
     def checkpoints(self, now: float) -> list[tuple[int, int]]:

@@ -53,9 +53,10 @@ class OwnRequests:
         self._alarm: tuple[int, float] | None = None  # its sequence, and until when an answer may come
         self._compactions: dict[int, tuple[int, float]] = {}  # by sequence: the revision, likewise
 
-    def revoke(self, lease_id: int) -> None:
-        """The lease is over. The lessor asks again if need be (L31)."""
-        self._propose(Op.LEASE_REVOKE, LeaseRevokeRequest(ID=lease_id).SerializeToString(), self._revoke_flags)
+    def revoke(self, lease_ids: Iterable[int]) -> None:
+        """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
+        bodies = [LeaseRevokeRequest(ID=lease_id).SerializeToString() for lease_id in lease_ids]
+        self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags)
 
     def checkpoint(self, leases: Iterable[tuple[int, int]]) -> None:
         """So many seconds are left of these leases. The lessor asks again if need be."""
@@ -98,10 +99,10 @@ class OwnRequests:
                 text = reply[REPLY.size :].decode()
                 self._logger.warn("failed auto compaction", revision=revision, error=text)
 
-    def _propose(self, op: Op, body: bytes, flags: int = 0) -> int:
+    def _propose(self, op: Op, *bodies: bytes, flags: int = 0) -> int:
         sequence = self._next_sequence
-        self._next_sequence += 1
-        records = [pack_record(op, body)]
+        self._next_sequence += len(bodies)
+        records = [pack_record(op, body) for body in bodies]
         batch = pack_batch(Process.APPLY, self._member_id, self._incarnation, sequence, records, flags)
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
         return sequence

@@ -171,7 +171,7 @@ class Apply:
             tokens=tokens,
             on_defragment=self._tell_defragmenting,
         )
-        self._feed = Feed(store.history, lambda: self._machine.users.enabled)
+        self._feed = Feed(store.history_steps, lambda: self._machine.users.enabled)
         logger.info("opened the database", took_s=round(host.now() - started, 3), revision=store.revision)
         self._read_index = self._reads.read_index
         self._serving = False
@@ -379,7 +379,7 @@ class Apply:
             and self._reads.none_wait
             and self._store.compaction.idle
             and self._members_told == self._membership.changes
-            and not self._entries.any_left
+            and not (self._entries.any_left or self._lessor.backlog)
         )
 
     def _execute_lone(self, frame: Frame, now: float) -> None:
@@ -565,15 +565,17 @@ class Apply:
             for process, packed in replies.items():
                 if process == Process.APPLY:
                     self._own.on_replies(packed, self._now())
+                    self._next_expiry_at = 0.0  # the next revokes follow without waiting for the timer
                 else:
                     self._outbox.add(process, packed)
             self._outbox.flush()
 
     def _expire_leases(self, now: float) -> None:
         if self._serving:
-            for lease_id in self._lessor.expired(now):
-                self._figures.expired_leases += 1
-                self._own.revoke(lease_id)
+            expired = self._lessor.expired(now)
+            if expired:
+                self._figures.expired_leases += len(expired)
+                self._own.revoke(expired)
             checkpoints = self._lessor.checkpoints(now)
             if checkpoints:
                 self._own.checkpoint(checkpoints)
@@ -631,6 +633,7 @@ class Apply:
             if self._postponed.any and self._ahead.log_has_all:
                 self._commit()
             self._reads.close()
+            self._feed.close()
             self._checkpoints.close()
             self._backups.close()
             self._flusher.close()

@@ -17,6 +17,7 @@ from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import Change, RevisionChanges
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_caught_up
+from kvorum.node.watch.large import LargeRevision, Steps
 from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, event_field
 
@@ -158,6 +159,19 @@ class Lane:
         self._advance(start, end)
         self._cursor = end + 1
         return end, refused
+
+    def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
+        """Serves the watchers whose next revision is this one."""
+        revision = large.revision
+
+        def encode(watchers: list[Watcher], count: int, events: bytes) -> bytes:
+            return encode_caught_up(revision, current, [watcher.handle for watcher in watchers], count, events)
+
+        bucket = self._buckets.get(revision)
+        if bucket is not None:
+            yield from large.deliver(list(bucket.members), encode, with_prev=revision > compacted)
+        self._advance(revision, revision)
+        self._cursor = revision + 1
 
     def _advance(self, start: int, end: int) -> None:
         """Moves every bucket in [start, end] to end + 1; the smaller ones are poured into the largest."""

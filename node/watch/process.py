@@ -31,6 +31,7 @@ class Watch:
         self._now = now
         self._registry = Registry(self._ask)
         self._busy = False
+        self._unconsumed_bytes = 0
         for front in fronts:
             outlet = links.outlet(front, Kind.DELIVERIES)
             self._registry.add_front(front, outlet.open, self._sender(front))
@@ -58,11 +59,14 @@ class Watch:
         for frame in arrivals.data:
             self._on_frame(frame)
         self._busy = self._registry.turn(self._now())
+        if self._unconsumed_bytes and not self._registry.has_backlog:  # credit bounds the backlog
+            links.consume(Process.APPLY, Kind.EVENTS, self._unconsumed_bytes)
+            self._unconsumed_bytes = 0
 
     def _on_frame(self, frame: Frame) -> None:
         if frame.kind == Kind.EVENTS:
             self._registry.on_events(frame.data, HEADER_BYTES)
-            self._links.consume(frame.sender, frame.kind, frame.end - frame.start)
+            self._unconsumed_bytes += frame.end - frame.start
         else:
             assert frame.kind == Kind.WATCHES, f"watch got a frame of kind {frame.kind}"
             self._registry.on_watches(frame.sender, frame.data, HEADER_BYTES)
@@ -73,7 +77,10 @@ class Watch:
             "revision": registry.revision,
             "registrations": registry.watchers,
             "pending_bytes": registry.pending_bytes,
-            "metrics": {"etcd_debugging_mvcc_slow_watcher_total": registry.behind},
+            "metrics": {
+                "etcd_debugging_mvcc_slow_watcher_total": registry.behind,
+                "etcd_debugging_mvcc_pending_events_total": registry.pending_events,
+            },
         }
 
 

@@ -10,29 +10,44 @@ happens afterwards, it has a position, the next revision it has not been given, 
     else                       the history's lane
 
 No credit from a front and a gap in the stream of events are handled alike: live registrations fall behind.
+
+A large revision takes several turns. Meanwhile later events wait, and registrations only end, but do not move.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from sortedcontainers import SortedDict
 
-from kvorum.node.links.events import Gap, History, HistoryAsk, Marker, MarkerAsk, Revision, decode, encode_ask
+from kvorum.node.links.events import (
+    Gap,
+    History,
+    HistoryAsk,
+    Marker,
+    MarkerAsk,
+    Revision,
+    RevisionChanges,
+    decode,
+    encode_ask,
+)
 from kvorum.node.links.watches import (
     Create,
     decode_watches,
     encode_answered,
     encode_behind,
     encode_compacted,
+    encode_events,
     encode_live,
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
+from kvorum.node.watch.large import LargeRevision, Steps, is_large
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ring import RING_BYTES, Ring
-from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher
+from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
 MAX_RANGES: Final = 16
 """With more ranges behind than this a slice of history is asked for all keys."""
@@ -65,6 +80,12 @@ class Registry:
         self._history_ask = 0
         self._unasked: list[tuple[FrontWatches, Watcher | None]] = []
         self._asked: list[tuple[FrontWatches, Watcher | None]] = []
+        self._work: Steps | None = None  # the delivery of a large revision
+        self._items: deque[Iterator[Revision | Marker | History | Gap]] = deque()  # frames that wait behind it
+        self._large: LargeRevision | None = None  # the last live one, for watchers whose streams it has filled
+        self._large_until_s = 0.0
+        self.pending_events = 0
+        """Events of the large revision that is being delivered."""
         self.watchers = 0
         self.events = 0
         """Events taken in from apply."""
@@ -83,6 +104,11 @@ class Registry:
     def pending_bytes(self) -> int:
         """What waits for credit from the fronts."""
         return sum(front.outbox.size_bytes for front in self._fronts.values())
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether frames given to `on_events` still wait behind a large revision."""
+        return bool(self._items)
 
     # what the fronts ask
 
@@ -139,16 +165,24 @@ class Registry:
 
     def on_events(self, data: bytes, at: int) -> None:
         """An EVENTS frame; its payload begins at offset `at`."""
-        for item in decode(data, at):
-            if type(item) is Revision:
-                self._on_revision(item)
-            elif type(item) is Marker:
-                self._on_marker(item)
-            elif type(item) is History:
-                self._on_history(item)
-            else:
-                assert type(item) is Gap
-                self._on_gap(item)
+        self._items.append(decode(data, at))
+        self._take_items()
+
+    def _take_items(self) -> None:
+        while self._items and self._work is None:
+            for item in self._items[0]:
+                if type(item) is Revision:
+                    self._on_revision(item)
+                elif type(item) is Marker:
+                    self._on_marker(item)
+                elif type(item) is History:
+                    self._on_history(item)
+                else:
+                    assert type(item) is Gap
+                    self._on_gap(item)
+                if self._work is not None:
+                    return
+            self._items.popleft()
 
     def _on_revision(self, item: Revision) -> None:
         revision, has_prev, changes, size_bytes = item
@@ -156,12 +190,25 @@ class Registry:
         if self._future and self._future.keys()[0] <= revision:
             self._wake(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
+        if len(changes) > 1 and is_large(changes):
+            self._large = LargeRevision(revision, changes, has_prev=has_prev)
+            self._work = self._deliver_large(self._large)
+            return
         full = self._groups.deliver(revision, changes)
         for front in full:
             if front.groups:
                 self._stall(front)
         self.revision = revision
         self.events += len(changes)
+
+    def _deliver_large(self, large: LargeRevision) -> Steps:
+        def encode(groups: list[Group], count: int, events: bytes) -> bytes:
+            return encode_events(large.revision, [group.number for group in groups], count, events)
+
+        self.pending_events = len(large)
+        yield from large.deliver([group for front in self._fronts.values() for group in front.groups.values()], encode)
+        self.revision = large.revision
+        self.events += len(large)
 
     def _wake(self, revision: int) -> None:
         """Places whoever waits for a revision up to this one, before it is delivered."""
@@ -230,14 +277,38 @@ class Registry:
                 self._end_compacted(watcher)
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
-            end, refused = lane.deliver(history.start, history.end, history.revisions, self.revision, self.compacted)
-            self._hold(refused)
-            if end + 1 >= self._ring.first:
-                for watcher in lane.take_at(end + 1):
-                    self._place(watcher)
-        queued, self._queued = self._queued, {}
-        for watcher in queued:
-            self._place(watcher)
+            self._catch_up(lane, history.start, history.end, history.revisions)
+        if self._work is None:
+            self._place_queued()
+
+    def _place_queued(self) -> None:
+        if not self._history_ask:
+            queued, self._queued = self._queued, {}
+            for watcher in queued:
+                self._place(watcher)
+
+    def _catch_up(self, lane: Lane, start: int, end: int, revisions: list[RevisionChanges]) -> None:
+        """Serves a lane from the revisions of [start, end], up to and including the first large one."""
+        first_large = next((at for at, (_, changes) in enumerate(revisions) if is_large(changes)), None)
+        small_end = end if first_large is None else revisions[first_large][0] - 1
+        served, refused = lane.deliver(start, small_end, revisions[:first_large], self.revision, self.compacted)
+        self._hold(refused)
+        if first_large is not None and served == small_end:
+            self._work = self._catch_up_large(lane, LargeRevision(*revisions[first_large], has_prev=True))
+        else:
+            self._leave(lane, served)
+
+    def _catch_up_large(self, lane: Lane, large: LargeRevision) -> Steps:
+        self.pending_events = len(large)
+        yield from lane.deliver_large(large, self.revision, self.compacted)
+        self._leave(lane, large.revision)
+        self._place_queued()
+
+    def _leave(self, lane: Lane, served: int) -> None:
+        """Moves on the watchers that have reached the end of their lane."""
+        if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
+            for watcher in lane.take_at(served + 1):
+                self._place(watcher)
 
     def _hold(self, refused: Iterable[Watcher]) -> None:
         for watcher in refused:
@@ -266,6 +337,29 @@ class Registry:
 
     def turn(self, now_s: float) -> bool:
         """Does what this turn's frames left to do, and sends. Returns whether the next turn has work already."""
+        can_continue = True
+        if self._work is not None:
+            can_continue = self._step(self._work, now_s)
+        if self._work is None:
+            self._serve_lanes(now_s)
+        self._ask_marker(now_s)
+        for front in self._fronts.values():
+            front.outbox.flush()
+        return bool(self._ring_lane) if self._work is None else can_continue
+
+    def _step(self, work: Steps, now_s: float) -> bool:
+        """Runs a slice of a large revision; False while it waits for credit."""
+        self._large_until_s = now_s + LINGER_S
+        can_continue = next(work, None)
+        if can_continue is None:
+            self._work = None
+            self.pending_events = 0
+            self._take_items()
+        return can_continue is not False
+
+    def _serve_lanes(self, now_s: float) -> None:
+        if now_s >= self._large_until_s:
+            self._large = None
         for front in self._fronts.values():
             if front.stalled and front.outbox.has_room():
                 stalled, front.stalled = front.stalled, {}
@@ -273,12 +367,8 @@ class Registry:
                     self._place(watcher)
         if self._ring_lane:
             self._ring_step()
-        if self._history_lane and not self._history_ask:
+        if self._history_lane and not self._history_ask and self._work is None:
             self._ask_history()
-        self._ask_marker(now_s)
-        for front in self._fronts.values():
-            front.outbox.flush()
-        return bool(self._ring_lane)
 
     def _ring_step(self) -> None:
         """Serves one slice of the ring, and makes live whoever has come to its end."""
@@ -291,14 +381,18 @@ class Registry:
                 return
         start = lane.next_position()
         revisions = ring.slice(start, MAX_REVISIONS, SLICE_BYTES)
-        end, refused = lane.deliver(start, revisions[-1][0], revisions, self.revision, self.compacted)
-        self._hold(refused)
-        if end == self.revision:
-            for watcher in lane.take_at(end + 1):
-                self._place(watcher)
+        self._catch_up(lane, start, revisions[-1][0], revisions)
 
     def _ask_history(self) -> None:
         lane = self._history_lane
+        large = self._large
+        if (
+            large
+            and lane.next_position() == large.revision > self.compacted
+            and (large.has_prev or not lane.wanting_prev)
+        ):
+            self._work = self._catch_up_large(lane, large)
+            return
         self._history_ask = self._next_ask
         self._next_ask += 1
         self._ask(

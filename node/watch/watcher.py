@@ -69,6 +69,10 @@ class Watcher:
     def wants_prev(self) -> bool:
         return self.flags & PREV != 0
 
+    @property
+    def is_active(self) -> bool:
+        return self.place is not Phase.GONE
+
 
 class Group:
     """The live registrations of one front for one range and the same flags. `served` is its last event's revision."""
@@ -85,6 +89,10 @@ class Group:
         self.wants_prev = flags & PREV != 0
         self.served = 0
         self.members: dict[Watcher, None] = {}
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self.members)
 
 
 def event_field(change: Change, with_prev: bool) -> bytes:

@@ -1,7 +1,7 @@
 """Past events for watchers that catch up: whole revisions, a slice at a time."""
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from typing import Final
 
 from kvorum import errors
@@ -13,6 +13,10 @@ from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, history_from, main_
 
 # [start, end) of keys, end None when open.
 Interval = tuple[bytes, bytes | None]
+
+HistorySteps = Generator[None, None, tuple[list[Event], int]]
+
+STEP_ROWS: Final = 2048
 
 _TOMBSTONE_ROW_BYTES: Final = 1 + MARK_BYTES + 1
 
@@ -53,12 +57,13 @@ def read_history(
     max_bytes: int,
     ranges: KeyRanges | None = None,
     want_prev: bool = False,
-) -> tuple[list[Event], int]:
+) -> HistorySteps:
     """The events of [from_revision, to_revision] in `ranges` (None: all), and the last revision they are complete to.
 
     Whole revisions only: the slice ends after the one with which it has read `max_rows` rows or found `max_bytes` of
     KeyValues. Previous values are those before the event's transaction; one that is compacted is absent (WE10). Raises
-    Compacted when `from_revision` lies below the compacted revision.
+    Compacted when `from_revision` lies below the compacted revision. Yields every `STEP_ROWS` rows, since one
+    revision may have millions.
     """
     if from_revision < compacted_revision:
         raise ApiError(errors.COMPACTED)
@@ -83,6 +88,8 @@ def read_history(
             seen_in_revision.clear()
             revision = main
         rows += 1
+        if rows % STEP_ROWS == 0:
+            yield
         key = key_of(kv)
         if not key or (ranges is not None and key not in ranges):
             continue

@@ -7,7 +7,7 @@ go on meanwhile.
 
 from collections.abc import Iterable
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
@@ -15,7 +15,7 @@ from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import Current
 from kvorum.node.apply.mvcc.database import MIB, Cursor, Database, Position
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
-from kvorum.node.apply.mvcc.history import KeyRanges, read_history
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, read_history
 from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, HeaderFields, Headers, varint
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
@@ -272,7 +272,17 @@ class Store:
         """HashResponse: over the whole storage."""
         return _Hashing(self.header(), StorageHash(self.database))
 
-    def history(
+    def history(self, from_revision: int, **options: Any) -> tuple[list[Event], int]:
+        """`history_steps`, run to its end."""
+        steps = self.history_steps(from_revision, **options)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as end:
+                events, to_revision = end.value
+                return events, to_revision
+
+    def history_steps(
         self,
         from_revision: int,
         *,
@@ -280,7 +290,7 @@ class Store:
         max_bytes: int,
         ranges: KeyRanges | None = None,
         want_prev: bool = False,
-    ) -> tuple[list[Event], int]:
+    ) -> HistorySteps:
         """Past events from `from_revision` on, up to the last commit, as `read_history` says. Raises Compacted."""
         return read_history(
             self.database,

@@ -2,14 +2,21 @@
 
 import math
 
+import pytest
+
 from kvorum.node.apply.lease import (
     IN_FLIGHT,
-    PASS_REVOKES,
+    IN_FLIGHT_KEYS,
     TOGETHER,
     WAIT,
     Lessor,
 )
 from tests.node.apply.lessors import ELECTION_S, LATEST_S, leader, run
+
+
+@pytest.fixture
+def window_of_16(monkeypatch) -> None:
+    monkeypatch.setattr("kvorum.node.apply.lease.IN_FLIGHT", 16)
 
 
 class TestExpiry:
@@ -21,18 +28,18 @@ class TestExpiry:
             assert lease_id == 1
             assert 2.0 <= at - begin <= 2.0 + LATEST_S + 0.0125 + 1e-9
 
-    def test_l22_at_most_16_under_way(self) -> None:
+    def test_l22_the_revokes_in_flight_are_bounded(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 41)))
         asked = [lease_id for _, lease_id in run(lessor, 100.0, 103.0)]
-        assert asked == list(range(1, IN_FLIGHT + 1))
+        assert asked == list(range(1, 17))
         lessor.revoke(5)
         lessor.revoke(40)
-        assert lessor.expired(103.1) == [IN_FLIGHT + 1]
+        assert lessor.expired(103.1) == [17]
         for lease_id in (1, 2, 3):
             lessor.revoke(lease_id)
         assert lessor.expired(103.2) == [18, 19, 20]
 
-    def test_one_revoked_while_in_line_is_passed_over(self) -> None:
+    def test_one_revoked_while_in_line_is_passed_over(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 20)))
         asked = [lease_id for _, lease_id in run(lessor, 100.0, 103.0)]
         lessor.revoke(17)
@@ -43,7 +50,7 @@ class TestExpiry:
         assert lessor.expired(103.1) == [19]
         assert lessor.leases() == [19, 18]
 
-    def test_one_in_line_twice_is_asked_for_once(self) -> None:
+    def test_one_in_line_twice_is_asked_for_once(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 18)))
         run(lessor, 100.0, 102.5)
         assert lessor.keep_alive(17, 102.5) == 2
@@ -52,28 +59,29 @@ class TestExpiry:
             lessor.revoke(lease_id)
         assert run(lessor, 105.0, 106.0) == [(105.125, 17)]
 
-    def test_l22_at_most_500_in_a_pass_of_half_a_second(self) -> None:
-        lessor = leader(*((lease_id, 2) for lease_id in range(1, 1201)))
+    def test_l22_no_timer_limits_the_rate(self) -> None:
+        lessor = leader(*((lease_id, 2) for lease_id in range(1, 10_001)))
         run(lessor, 100.0, 102.0)
-        counts: list[int] = []
-        for begin in (102.5, 103.0, 103.5):
-            counts.append(0)
-            for turn in range(60):
-                asked = lessor.expired(begin + turn / 128)
-                assert len(asked) <= IN_FLIGHT
-                counts[-1] += len(asked)
-                for lease_id in asked:
-                    lessor.revoke(lease_id)
-        assert counts == [PASS_REVOKES, PASS_REVOKES, 200]
+        while asked := lessor.expired(102.5):
+            assert len(asked) <= IN_FLIGHT
+            for lease_id in asked:
+                lessor.revoke(lease_id)
         assert len(lessor) == 0
 
-    def test_the_limit_holds_for_repeated_ones_too(self) -> None:
+    def test_l22_the_keys_in_flight_are_bounded_too(self) -> None:
+        lessor = leader((1, 2), (2, 2))
+        for number in range(2 * IN_FLIGHT_KEYS):
+            lessor.attach(b"%d" % number, 1)
+        assert [lease_id for _, lease_id in run(lessor, 100.0, 103.0)] == [1]
+        lessor.revoke(1)
+        assert lessor.expired(103.0) == [2]
+
+    def test_the_limit_holds_for_repeated_ones_too(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 21)))
         assert [lease_id for _, lease_id in run(lessor, 100.0, 102.5)] == list(range(1, 17))
         run(lessor, 102.5, 105.0)
-        assert lessor.expired(105.6, limit=10) == list(range(1, 11))
-        assert lessor.expired(105.7, limit=10) == []
-        assert lessor.expired(106.2, limit=10) == list(range(11, 17))
+        assert lessor.expired(105.6) == list(range(1, 17))
+        assert lessor.expired(105.7) == []
 
     def test_l31_again_after_three_seconds(self) -> None:
         lessor = leader((1, 2))
@@ -139,10 +147,10 @@ class TestLeadership:
         due: list[float] = []
         for step in range(1, 20 * 64):
             now = 100.0 + step / 64
-            for lease_id in lessor.expired(now, limit=10**6):
+            for lease_id in lessor.expired(now):
                 lessor.revoke(lease_id)
                 due.append(now)
-            while asked := lessor.expired(now, limit=10**6):
+            while asked := lessor.expired(now):
                 for lease_id in asked:
                     lessor.revoke(lease_id)
                     due.append(now)

@@ -4,8 +4,9 @@ from collections.abc import Iterable
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.history import KeyRanges
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.links.events import Change, RevisionChanges
+from kvorum.node.watch.large import is_large
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 
@@ -52,7 +53,7 @@ class Store:
         max_bytes: int,
         ranges: KeyRanges | None,
         want_prev: bool,
-    ) -> tuple[list[RevisionChanges], int]:
+    ) -> HistorySteps:
         """As `kvorum.node.apply.mvcc.history.read_history`."""
         if from_revision < self.compacted:
             raise ApiError(errors.COMPACTED)
@@ -61,6 +62,8 @@ class Store:
         rows = size_bytes = 0
         for revision, changes in self.revisions[max(0, from_revision - 2) :]:
             rows += len(changes)
+            if is_large(changes):
+                yield
             visible = revision - 1 >= self.compacted
             matching = [
                 (is_delete, key, kv, prev if want_prev and visible else None)

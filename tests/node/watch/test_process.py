@@ -104,7 +104,10 @@ def test_an_event_passes_through(member: Member) -> None:
     assert STATE_ASK.unpack_from(state.data, HEADER_BYTES) == (77,)
     figures = orjson.loads(state.data[HEADER_BYTES + STATE_ASK.size :])
     assert (figures["revision"], figures["registrations"], figures["pending_bytes"]) == (6, 1, 0)
-    assert figures["metrics"] == {"etcd_debugging_mvcc_slow_watcher_total": 0}
+    assert figures["metrics"] == {
+        "etcd_debugging_mvcc_slow_watcher_total": 0,
+        "etcd_debugging_mvcc_pending_events_total": 0,
+    }
 
 
 def test_it_stops_when_told(member: Member) -> None:

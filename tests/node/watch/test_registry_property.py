@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum import watch_replies
-from kvorum.node.watch import catchup, outbox, registry
+from kvorum.node.watch import catchup, large, outbox, registry
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_alike, finish, play
 from tests.node.watch.oracle import StreamOracle
@@ -104,7 +104,9 @@ def test_every_revision_once_in_order_and_whole(
 
 
 @pytest.mark.parametrize("seed", range(0, 100, 25))
-def test_long_histories(seed: int) -> None:
+@pytest.mark.parametrize("slice_events", [1, large.SLICE_EVENTS])
+def test_long_histories(seed: int, slice_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(large, "SLICE_EVENTS", slice_events)
     for number in range(seed, seed + 25):
         random = Random(number)
         script = Script(*random.choice(SIZES))
