@@ -17,8 +17,6 @@ from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft.wal.entries import EntryIndex
 from kvorum.node.raft.wal.replay import Replay
 
-ENABLED = False
-
 METADATA: Final = struct.Struct("<QQ")
 """The WAL's metadata: member id and cluster id."""
 
@@ -85,8 +83,9 @@ def confirm_store(child: ChildContext, index: int, term: int) -> bool:
     """Apply's side: waits until it may write. False if the supervisor requests a stop first."""
     if not child.start_gate:
         return True
-    os.write(child.start_gate[0], _CURSOR.pack(index, term))
-    return not ENABLED or _receive(child, child.start_gate.pop()) is not None
+    gate = child.start_gate.pop()
+    os.write(gate, _CURSOR.pack(index, term))
+    return _receive(child, gate) is not None
 
 
 def confirm_wal(child: ChildContext, replay: Replay | None) -> bool:

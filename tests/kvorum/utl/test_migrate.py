@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -301,3 +302,28 @@ def test_a_database_that_was_received_and_not_put_into_its_place(
     member.start()
     with Api(member.address) as api:
         assert list(api(LeaseTimeToLiveRequest(ID=LEASE, keys=True)).keys) == [b"leased"]
+
+
+@pytest.mark.parametrize(("snapshot_count", "has_v2"), [("1", True), ("100000", True), ("1", False), ("100000", False)])
+def test_v2_keys_cause_a_warning(origin: Server, member: Server, snapshot_count: str, has_v2: bool) -> None:
+    origin.flags = {"enable-v2": "true", "snapshot-count": snapshot_count}
+    origin.start()
+    with closing(HTTPConnection(origin.address)) as connection, Api(origin.address) as api:
+        if has_v2:
+            connection.request("PUT", "/v2/keys/dir/key?value=1")
+            assert connection.getresponse().status == 201
+        for _ in range(5):
+            api(PutRequest(key=b"v3"))
+    origin.stop()
+    log = migrate(origin.data_dir, member)
+    assert ("v2 keys are not migrated" in log, "cannot check" in log) == (has_v2, False)
+
+
+def test_a_start_on_etcd_s_data_points_to_migrate(origin: Server, member: Server) -> None:
+    origin.start()
+    origin.stop()
+    before = sorted(origin.data_dir.rglob("*"))
+    member.data_dir = origin.data_dir
+    with pytest.raises(RuntimeError, match="kvorumutl migrate --from"):
+        member.start()
+    assert sorted(origin.data_dir.rglob("*")) == before

@@ -1,0 +1,84 @@
+"""Every read of the database tells an error from the end of its range."""
+
+import os
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvorum.node.apply.contents import read_apart
+from kvorum.node.apply.mvcc.database import BLOCK_CACHE_BYTES, Database
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
+from tests.damage.faults import fingerprint, flip, largest_sst
+
+ROWS = [(b"c%04d" % number, b"<%d>" % number * 50) for number in range(1000)]
+
+
+def seek(database):
+    seeker = database.seeker()
+    seeker.seek(b"c0500")
+    return seeker.valid()
+
+
+READS = {
+    "get": lambda database: database.get(b"c0500"),
+    "get_many": lambda database: database.get_many([b"c0001", b"c0500"]),
+    "seeker": seek,
+    **{
+        name: lambda database, name=name: list(getattr(database, name)(b"c", b"d"))
+        for name in ("scan", "scan_values", "scan_back", "committed", "keys")
+    },
+}
+
+
+@pytest.fixture
+def sst(tmp_path):
+    with closing(Database(str(tmp_path))) as database:
+        database.write_apart(ROWS)
+    return largest_sst(tmp_path)
+
+
+@contextmanager
+def unreadable(path):
+    """Swaps the open file for /proc/self/mem, whose first pages return EIO."""
+    (fd,) = [int(link.name) for link in Path("/proc/self/fd").iterdir() if link.resolve() == path]
+    with path.open("rb") as intact, Path("/proc/self/mem").open("rb") as failing:
+        os.dup2(failing.fileno(), fd)
+        yield
+        os.dup2(intact.fileno(), fd)
+
+
+@pytest.mark.parametrize("name", READS)
+def test_a_flipped_bit(sst, name):
+    flip(sst, sst.read_bytes().index(b"<500>"))
+    with closing(Database(str(sst.parent))) as database, pytest.raises(ReadFailed, match=sst.name) as raised:
+        READS[name](database)
+    assert is_damage(raised.value)
+
+
+@pytest.mark.parametrize("name", READS)
+def test_a_transient_io_error(sst, name):
+    with closing(Database(str(sst.parent))) as database:
+        with unreadable(sst), pytest.raises(ReadFailed, match="Input/output error") as raised:
+            READS[name](database)
+        assert not is_damage(raised.value)
+        assert list(database.scan(b"c", b"d")) == ROWS
+
+
+def test_a_corrupt_checkpoint_is_not_sent_to_a_follower(sst):
+    flip(sst, sst.read_bytes().index(b"<500>"))
+    with pytest.raises(ReadFailed, match=sst.name):
+        read_apart(str(sst.parent))
+
+
+def test_no_database_is_created_over_data_files(sst):
+    (sst.parent / "CURRENT").unlink()
+    before = fingerprint(sst.parent)
+    with pytest.raises(ReadFailed, match="CURRENT is missing"):
+        Database(str(sst.parent))
+    assert fingerprint(sst.parent) == before
+
+
+def test_our_options_apply_to_an_existing_database(sst):
+    with closing(Database(str(sst.parent))) as database:
+        assert database._property("rocksdb.block-cache-capacity") == BLOCK_CACHE_BYTES

@@ -1,0 +1,120 @@
+"""Members on a disk that corrupts data or rejects writes."""
+
+import errno
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+
+from kvorum.errors import ApiError, Code
+from kvorum.pb import rpc_pb2 as rpc
+from loadtest.launcher import Kind, Server, wait_until
+from tests.calls import OK, Api
+from tests.damage.faults import fingerprint, flip, largest_sst
+from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users
+from tests.servers import start_kvorum_cluster
+
+
+def get(server, path):
+    with closing(HTTPConnection(server.address, timeout=30)) as connection:
+        try:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        except ConnectionError:  # a new generation
+            return 0, ""
+
+
+@pytest.fixture
+def server(tmp_path):
+    with closing(Server(Kind.KVORUM, tmp_path, {"bcrypt-cost": "4"})) as server:
+        yield server
+
+
+def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path):
+    with start_kvorum_cluster() as cluster:
+        leader = cluster.wait_for_leader()
+        follower = next(member for member in cluster.members if member is not leader)
+        with Api(follower.address) as api:
+            for number in range(100):
+                api(rpc.PutRequest(key=b"key", value=b"<%d>" % number * 1000))
+        follower.stop()
+        sst = largest_sst(follower.data_dir)
+        flip(sst, sst.read_bytes().index(b"<50>"))
+        follower.start()
+        wait_until(lambda: sst.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
+        assert get(follower, "/health")[0] == 503
+        assert "\nkvorum_store_failing 1" in get(follower, "/metrics")[1]
+        with pytest.raises(ApiError, match=sst.name):
+            save(follower.address, tmp_path / "backup")
+        with Api(follower.address) as api, Api(leader.address) as healthy:
+            status = api.status(rpc.RangeRequest(key=b"key", revision=52))
+            assert status.code == Code.UNAVAILABLE
+            for text in (status.message, api(rpc.StatusRequest()).errors[0]):
+                assert sst.name in text and "replace this member" in text
+            assert sst.name in api.status(rpc.DefragmentRequest()).message
+            assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
+            assert sst.name in follower.logged("the member cannot continue")[0]["error"]
+            healthy(rpc.PutRequest(key=b"key"))
+        assert get(leader, "/health")[0] == 200
+
+
+@pytest.mark.parametrize("number", [errno.EDQUOT, errno.EIO], ids=errno.errorcode.get)
+def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, number):
+    server.environment |= io_errors.environment
+    server.start()
+    fill(server.address)
+    before = hash_kv(server.address)
+    io_errors.inject("w", number, ".sst")
+    with Api(server.address) as api:
+        assert ".sst" in api.status(rpc.DefragmentRequest()).message
+        wait_until(lambda: server.logged("the disk still rejects writes"), "a probe of the disk")
+        assert [get(server, path)[0] for path in ("/health", "/readyz", "/livez")] == [503, 503, 200]
+        assert (hash_kv(server.address), server.ready_count()) == (before, 1)
+        io_errors.clear()
+        wait_until(lambda: get(server, "/health")[0] == 200, "the recovery")
+    assert hash_kv(server.address) == before
+    with Api(server.address) as api:
+        assert api.status(rpc.PutRequest(key=b"after")) == OK
+
+
+@pytest.mark.parametrize("end", [Server.stop, Server.kill])
+def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_path, end):
+    server.start()
+    fill(server.address)
+    assert "stop the member first" in tool(Kind.KVORUM, "verify", server.data_dir, "--timeout=1ms").stderr
+    server.restart()
+    write_with_users(server.address)
+    expected = hash_kv(server.address, token(server.address, "root", "r"))
+    end(server)
+    damaged = server.data_dir.rename(tmp_path / "damaged")
+    (segment,) = damaged.rglob("*.wal")
+    with segment.open("r+b") as file:
+        file.seek(20_000)
+        file.write(b"\xee" * 16)
+    before = fingerprint(damaged)
+    verdict = tool(Kind.KVORUM, "verify", damaged)
+    assert verdict.returncode == 1
+    assert f"WAL: FAILED: write-ahead log damaged: {segment.name}" in verdict.stdout and "store: ok" in verdict.stdout
+    server.flags["wal-dir"] = str(tmp_path / "wal")
+    for mount_point in (server.data_dir, tmp_path / "wal"):
+        (mount_point / "lost+found").mkdir(parents=True)
+    done = restore(Kind.KVORUM, damaged, server, f"--wal-dir={tmp_path}/wal")
+    assert done.returncode == 0, done.stderr
+    done = tool(Kind.KVORUM, "snapshot", "restore", damaged / "member" / "db", "--data-dir", tmp_path / "store-only")
+    assert done.returncode == 0 and "without its WAL" in done.stderr
+    assert fingerprint(damaged) == before
+    server.start()
+    assert hash_kv(server.address, token(server.address, "root", "r")) == expected
+
+
+def test_metrics_of_compaction_and_authentication(server):
+    server.start()
+    with Api(server.address) as api:
+        for _ in range(4):
+            api(rpc.PutRequest(key=b"key"))
+        api(rpc.CompactionRequest(revision=5, physical=True))
+        api(rpc.AuthRoleAddRequest(name="role"))
+    samples = dict(line.rsplit(" ", 1) for line in get(server, "/metrics")[1].splitlines())
+    names = ("auth_revision", "mvcc_db_compaction_keys_total", "mvcc_pending_events_total")
+    assert [float(samples[f"etcd_debugging_{name}"]) for name in names] == [2, 3, 0]

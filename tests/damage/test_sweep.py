@@ -1,0 +1,237 @@
+"""The damage sweep: damages one file of a member's data directory, then reads everything by every route.
+
+Each result must be the undamaged member's, or an explicit error. `make damage` runs 500 cases with a fresh seed.
+"""
+
+import errno
+import itertools
+import os
+import re
+import shutil
+import subprocess
+from contextlib import closing, suppress
+from hashlib import sha256
+from random import Random
+
+import pytest
+
+from kvorum.cli.commands import Failed
+from kvorum.errors import ApiError, Code
+from kvorum.node.apply.backup_file import buckets
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.urls import parse_urls
+from kvorum.utl.files import told
+from kvorum.utl.new_member import NewMember
+from kvorum.utl.restore_store import Source, restore_store
+from kvorum.utl.stopped_member import read_store
+from loadtest.cluster import RefusedError, ask
+from loadtest.launcher import Kind, Server
+from tests.calls import Api
+from tests.damage.faults import fingerprint, flip
+from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
+from tests.node.apply.shell import Lines
+from tests.seeds import seed
+
+CASES = int(os.environ.get("KVORUM_DAMAGES", "16"))
+FLAGS = {"front-workers": "1"}
+ALL = {"key": b"\0", "range_end": b"\0"}
+DAMAGES = ("flip", "truncate", "delete", "EIO")
+HISTORIES = ("restored", "killed", "never flushed")
+WITH_DATA = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.sst")
+"""Kinds of files that every other round damages; the rounds between go through all kinds."""
+
+
+def write(server, random):
+    with Api(server.address) as api:
+        api.status(rpc.LeaseGrantRequest(ID=LEASE, TTL=3600))
+        api(rpc.AuthRoleAddRequest(name=f"role{random.random()}"))
+        for _ in range(10):
+            puts = [
+                rpc.PutRequest(key=b"k%04d" % n, value=random.randbytes(100), lease=LEASE * (n % 9 == 0))
+                for n in random.sample(range(2000), 100)
+            ]
+            api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
+        api(rpc.DeleteRangeRequest(key=b"k010", range_end=b"k012"))
+
+
+def routes(api, revision):
+    """Every route to the data, by name; those that write come last."""
+
+    def call(request):
+        response = api(request)
+        return response.header.revision, [value for field, value in response.ListFields() if field.name != "header"]
+
+    def watch():
+        events = []
+        request = rpc.WatchRequest(create_request={**ALL, "start_revision": 1, "prev_kv": True})
+        with api.watch() as stream:
+            stream.send(request)
+            try:
+                stream.wait(lambda got: any(r.events and r.events[-1].kv.mod_revision == revision for r in got))
+            except AssertionError:
+                raise ApiError(stream.ended(1)) from None
+            stream.wait(lambda got: events.extend(event for r in got for event in r.events) or True)
+        return events
+
+    def after(request):
+        api(request)
+        return call(rpc.RangeRequest(**ALL))
+
+    compare = rpc.Compare(**ALL, target="VERSION", result="LESS", version=3)
+    return {
+        "range": lambda: call(rpc.RangeRequest(**ALL)),
+        "descending": lambda: call(rpc.RangeRequest(**ALL, sort_order="DESCEND", serializable=True)),
+        "count": lambda: call(rpc.RangeRequest(**ALL, count_only=True)),
+        "past": lambda: [call(rpc.RangeRequest(**ALL, revision=at)) for at in (5, revision - 1)],
+        "get": lambda: [call(rpc.RangeRequest(key=b"k%04d" % n, revision=n % 2 * 9)) for n in range(0, 2000, 67)],
+        "stream": lambda: [kv for part in api.stream(rpc.RangeRequest(**ALL)) for kv in part.range_response.kvs],
+        "txn": lambda: call(rpc.TxnRequest(compare=[compare], failure=[{"request_range": ALL}])),
+        "JSON": lambda: ask(api.address, "/v3/kv/range", {"key": "AA==", "range_end": "AA=="}, 30).get("kvs"),
+        "hash": lambda: call(rpc.HashKVRequest()),
+        "lease": lambda: sorted(api(rpc.LeaseTimeToLiveRequest(ID=LEASE, keys=True)).keys),
+        "roles": lambda: call(rpc.AuthRoleListRequest()),
+        "snapshot": lambda: sha256(b"".join(part.blob for part in api.stream(rpc.SnapshotRequest()))).digest(),
+        "watch": watch,
+        "compact": lambda: after(rpc.CompactionRequest(revision=revision)),
+        "defragment": lambda: after(rpc.DefragmentRequest()),
+        "delete": lambda: call(rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
+    }
+
+
+def restored_rows(data_dir):
+    urls = parse_urls("http://127.0.0.1:2380")
+    target = data_dir.with_name("restored")
+    with told("open"):
+        member = NewMember("m", str(target), "", {"m": urls}, "token", urls)
+        restore_store(Source(data_dir, "", 5), member, 0, None, Lines().logger)
+    with read_store(target / "member" / "db") as store:
+        rows = {name: list(rows) for name, rows in buckets(store)}
+    shutil.rmtree(target)
+    return rows
+
+
+def copy(source, target):
+    subprocess.run(["cp", "-a", "--sparse=always", source, target], check=True)
+
+
+class Original:
+    """An intact data directory, and the result of every route on it."""
+
+    def __init__(self, directory, history):
+        random = Random(history)
+        with closing(Server(Kind.KVORUM, directory, FLAGS)) as server:
+            server.start()
+            write(server, random)
+            if history == "restored":
+                snapshot = save(server.address, directory / "snapshot")
+                server.stop()
+                server.wipe()
+                assert restore(Kind.KVORUM, snapshot, server).returncode == 0
+                server.start()
+                write(server, random)
+                server.stop()
+            else:
+                for _ in range(2 if history == "killed" else 0):
+                    server.restart()
+                    write(server, random)
+                server.kill()
+            self.data_dir = directory / "original"
+            copy(server.data_dir, self.data_dir)
+            (self.data_dir / "member" / "run").unlink(missing_ok=True)
+            server.start()
+            with Api(server.address) as api:
+                self.revision = api(rpc.StatusRequest()).header.revision
+                self.results = {name: read() for name, read in routes(api, self.revision).items()}
+        self.rows = restored_rows(self.data_dir)
+        assert len(self.rows[b"key"]) == len(self.results["watch"])
+        self.files = {}
+        member = self.data_dir / "member"
+        for path in sorted(path.relative_to(member) for path in member.rglob("*") if path.is_file()):
+            self.files.setdefault(re.sub(r"[0-9a-f]{6,}", "N", str(path)), []).append(path)
+
+
+@pytest.fixture(scope="module")
+def originals(tmp_path_factory):
+    return [Original(tmp_path_factory.mktemp("original"), history) for history in HISTORIES]
+
+
+def choose_kind(originals, number):
+    every = sorted({kind for original in originals for kind in original.files})
+    kinds = itertools.chain.from_iterable(zip(itertools.cycle(WITH_DATA), itertools.cycle(every)))
+    return next(itertools.islice(kinds, number // len(DAMAGES), None))
+
+
+def damage_file(path, damage, random, io_errors):
+    offset = random.randrange(len(path.read_bytes()[: 1 << 22].rstrip(b"\0")) or 1)  # not a segment's unused part
+    if damage == "EIO":
+        io_errors.inject("r", errno.EIO, f"/{path.name}")
+    elif damage == "delete":
+        path.unlink()
+    elif damage == "truncate":
+        os.truncate(path, offset)
+    elif path.stat().st_size:
+        flip(path, offset, random.randrange(8))
+    else:
+        path.write_bytes(random.randbytes(40))
+
+
+def failed_routes(server, original):
+    """Reads by every route and checks each result; returns those that ended in an error."""
+    failed = []
+    with Api(server.address) as api:
+        for name, read in routes(api, original.revision).items():
+            try:
+                is_right = read() == original.results[name]
+            except ApiError as error:
+                assert error.status.code != Code.DEADLINE_EXCEEDED, f"{name} hangs"
+                failed.append(name)
+            except (RefusedError, ConnectionError):
+                failed.append(name)
+            else:
+                assert is_right, f"{name} returned wrong data"
+    return failed
+
+
+@pytest.fixture
+def server(tmp_path, io_errors):
+    with closing(Server(Kind.KVORUM, tmp_path, FLAGS)) as server:
+        server.environment |= io_errors.environment
+        yield server
+        if server.running:
+            server.kill()
+        server.wipe()
+
+
+@pytest.mark.parametrize("number", range(CASES))
+def test_the_right_data_or_an_explicit_error(number, originals, server, io_errors):
+    sweep_seed = seed("KVORUM_DAMAGE_SEED")
+    random = Random(f"{sweep_seed} {number}")
+    kind, damage = choose_kind(originals, number), DAMAGES[number % len(DAMAGES)]
+    original = random.choice([original for original in originals if kind in original.files])
+    path = server.data_dir / "member" / random.choice(original.files[kind])
+    while_running = kind == "db/N.sst" and random.random() < 0.5
+    print(f"KVORUM_DAMAGE_SEED={sweep_seed}: {damage} {path}, {while_running=}")
+    copy(original.data_dir, server.data_dir)
+    if while_running:
+        server.start()
+    damage_file(path, damage, random, io_errors)
+    is_verified = False
+    if not while_running:
+        before = fingerprint(server.data_dir)
+        verify = [*TOOLS[Kind.KVORUM], "verify", server.data_dir]
+        verdict = subprocess.run(verify, capture_output=True, text=True, env=os.environ | io_errors.environment)
+        is_verified = verdict.returncode == 0
+        assert is_verified or "FAILED" in verdict.stdout, verdict.stderr
+        with suppress(Failed):
+            is_right = restored_rows(server.data_dir) == original.rows
+            assert is_right, "restore returned wrong data"
+        try:
+            server.start()
+        except RuntimeError:
+            assert server.logged('"level":"fatal"')
+            assert not is_verified
+            assert fingerprint(server.data_dir) == before
+            return
+    if failed_routes(server, original):
+        assert not is_verified
+        assert server.logged(path.name), "the log names the file"
