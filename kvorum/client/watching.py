@@ -129,7 +129,8 @@ class AsyncWatchReplies:
         try:
             async with self._core.within(self._core.timeout_s):
                 if not self.next_revision:
-                    first = rpc.RangeRequest(key=self._request.key or b"\0", limit=1, keys_only=True)
+                    key = self._request.key or (b"\0" if self._request.range_end else b"")
+                    first = rpc.RangeRequest(key=key, limit=1, keys_only=True)
                     self.next_revision = (await self._core.ask(api.RANGE, first)).header.revision + 1
                 if self._call is None:
                     await self._reopen()

@@ -158,6 +158,14 @@ def test_an_empty_prefix_deletes_nothing(etcd, empty):
     assert etcd.get("a")[0] == b"x"
 
 
+def test_an_empty_prefix_can_be_watched_but_an_empty_key_cannot(etcd):
+    events, _ = etcd.watch_prefix("")
+    etcd.put("a", "x")
+    assert next(events).key == b"a"
+    with pytest.raises(InvalidRequest):
+        etcd.watch("")
+
+
 def test_the_credentials_of_endpoints(tmp_path):
     ca = Authority(tmp_path, "ca")
     files = ca.certificate("both", ["member.test"])
