@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.endpoints import Endpoint, Endpoints, Health
 from kvorum.client.replies import unreadable
-from kvorum.errors import Code
+from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import REPEATABLE as REPEATABLE
 from kvorum.wire import grpc
 from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryClientCall, UnaryDone
@@ -59,6 +59,8 @@ class Ticket(UnaryClientCall):
     """Whether it is meant for one endpoint alone."""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
+        if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.try_voter(self):
+            return
         if code != Code.UNAVAILABLE or self.done is None or not self.upstream.try_again(self):
             super().finish(code, text, trailers)
 
@@ -346,6 +348,18 @@ class Upstream:
         ticket.restart()
         ticket.channel = channel
         channel.launch(ticket, now)
+        return True
+
+    def try_voter(self, ticket: Ticket) -> bool:
+        """A learner has rejected a call, without executing it: whether it has been sent to another endpoint."""
+        endpoint = self._endpoint_of.get(ticket.channel)
+        ticket.answers += 1
+        if self._closed or ticket.pinned or endpoint is None or ticket.answers >= len(self.endpoints.all):
+            return False
+        self.avoid(endpoint)
+        ticket.restart()
+        ticket.channel = self._channel
+        self._channel.launch(ticket, self.loop.time())
         return True
 
     def _on_lost(self, channel: Channel, reason: str) -> None:

@@ -130,6 +130,8 @@ class Member:
     calls: Calls
     term: int = 0
     leader: int = 0
+    is_changing_leader: bool = False
+    """An election has just displaced a working leader, as in a transfer: `hasleader` calls are not rejected yet."""
     cluster_version: str = ""
     is_learner: bool = False
     members: frozenset[int] = frozenset()
@@ -182,7 +184,7 @@ def admit(member: Member, head: AnyHead, kind: str) -> Caller | errors.Status:
                 return errors.INVALID_CLIENT_API_VERSION
         wanted = metadata.get("hasleader")
         if wanted is not None and wanted[0] == "true":
-            if not member.leader:
+            if not member.leader and not member.is_changing_leader:
                 return errors.NO_LEADER
             caller = _WITH_LEADER
     counts = member.requests_by_version

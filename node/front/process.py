@@ -84,6 +84,7 @@ class FrontProcess:
             request_timeout_s=config.request_timeout_s,
         )
         self._leaders = Leaders(child.member_id, config.election_timeout_s)
+        self._leader_change_term = 0
         arrival = Arrival()
         self.calls = Calls(
             origin=self._me,
@@ -308,12 +309,22 @@ class FrontProcess:
 
     def _on_leadership(self, frame: Frame) -> None:
         term, leader, _, is_alone = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
+        if leader:
+            self.member.is_changing_leader = False
+        elif self.member.leader and term > self.member.term:  # with pre-vote, a timeout does not raise the term
+            self.member.is_changing_leader = True
+            self._loop.call_later(self._child.config.election_timeout_s, self._end_leader_change, term)
+            self._leader_change_term = term
         self.member.term = term
         self.member.leader = leader
         self._leaders.on_leadership(leader, time.monotonic())
         self.calls.leader_reads.on_leader(leader)
         self.calls.on_leadership(is_alone=bool(is_alone))
         self._announcement.go_on()
+
+    def _end_leader_change(self, term: int) -> None:
+        if term == self._leader_change_term:
+            self.member.is_changing_leader = False
 
     def _check_leader(self) -> None:
         """Ends the streams that want a leader when there has been none for too long (WP11)."""

@@ -99,7 +99,9 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"{path}:{mark.line + 1}" if mark is not None else path
-        raise NamespacesFileError(f"{where}: no valid YAML: {error.problem or error.context}") from None
+        has_nbsp = "\xa0" in (text if isinstance(text, str) else text.decode(errors="replace"))
+        hint = "; the file contains a no-break space (U+00A0)" if has_nbsp else ""
+        raise NamespacesFileError(f"{where}: no valid YAML: {error.problem or error.context}{hint}") from None
     except (yaml.YAMLError, UnicodeDecodeError) as error:
         raise NamespacesFileError(f"{path}: no valid YAML: {str(error).splitlines()[0]}") from None
     except RecursionError:  # of the parser, after some hundred levels
@@ -114,6 +116,14 @@ def _text_of(node: yaml.Node) -> str:
     if isinstance(node, yaml.ScalarNode):
         return f'"{node.value}"' if len(node.value) <= 40 else f'"{node.value[:40]}…"'
     return "a list" if isinstance(node, yaml.SequenceNode) else "a mapping"
+
+
+def _unquoted(node: yaml.Node) -> yaml.Node:
+    """A number in quotes, as templates write it, as that number."""
+    if isinstance(node, yaml.ScalarNode) and re.fullmatch(r"(0|[1-9][0-9]*)(\.[0-9]+)?", node.value):
+        tag = "float" if "." in node.value else "int"
+        return yaml.ScalarNode(f"tag:yaml.org,2002:{tag}", node.value, node.start_mark, node.end_mark)
+    return node
 
 
 class _File:
@@ -172,9 +182,10 @@ class _File:
             "read_bytes_per_second": self._byte_rate,
         }
         fields = self._fields(node, where, optional=LIMIT_NAMES)
-        return Limits(
-            **{name: readers.get(name, self._count)(value, f"{where}.{name}") for name, value in fields.items()}
-        )
+        limits = {
+            name: readers.get(name, self._count)(_unquoted(value), f"{where}.{name}") for name, value in fields.items()
+        }
+        return Limits(**limits)
 
     # Checks over all tenants.
 

@@ -22,10 +22,11 @@ from kvorum.client.replies import read_as
 from kvorum.client.upstream import PATIENCE_S
 from kvorum.client.way import UnaryCalls
 from kvorum.errors import Code, Status
-from kvorum.methods import STATUS, TXN, WATCH
+from kvorum.methods import RANGE, STATUS, TXN, WATCH
 from kvorum.pb.rpc_pb2 import (
     Compare,
     RangeRequest,
+    RangeResponse,
     RequestOp,
     StatusResponse,
     TxnRequest,
@@ -77,6 +78,8 @@ REFUSALS: Final = frozenset(
 
 LOGIN_NEEDED: Final = Status(Code.UNAVAILABLE, "the credentials of this watch stream have expired; open a new stream")
 """Clients resume a watch after UNAVAILABLE, with a new token. They give up one that is cancelled (G19)."""
+
+RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earlier revision; open a new stream")
 
 Range = tuple[bytes, bytes]
 
@@ -166,6 +169,8 @@ class WatchSession:
         """Clients that want progress: until when, and how many requests the live line had sent before."""
         self._told = 0
         """The greatest revision of a progress reply."""
+        self._reached = 0
+        """A revision that the cluster had reached before the current checks were sent."""
         self._progress_pause_s = PROGRESS_FIRST_S
         self._answers_progress: bool | None = None
         """Whether the member's answers to progress requests keep their promise; None: not known yet."""
@@ -232,6 +237,7 @@ class WatchSession:
         if not ranges and spare is not None:
             ranges[spare] = None
         self._checked.clear()
+        self._reached = max([self._told, *(ask.group.position for ask in batch if ask.group is not None)])
         wanted = list(ranges)
         if not wanted:
             self._answer_batch()
@@ -268,9 +274,22 @@ class WatchSession:
             checked = (header_field(reply.header), reply.header.revision)
             self.header = checked[0]
             self._checked.update(dict.fromkeys(ranges, checked))
+            if reply.header.revision < self._reached:
+                self._check_restored(ranges[0][0], self._reached)
         self._open_checks -= 1
         if not self._open_checks:
             self._answer_batch()
+
+    def _check_restored(self, key: bytes, reached: int) -> None:
+        """The member is behind what this session has seen. A linearizable read tells lag from a restore, after which
+        the groups' positions would hide new events."""
+
+        def done(code: int, _text: str, reply: RangeResponse) -> None:
+            if not code and reply.header.revision < reached:
+                self._end_streams(*RESTORED)
+
+        request = RangeRequest(key=key, count_only=True).SerializeToString()
+        self._shared.upstream.call(RANGE, request, read_as(RangeResponse, done), self.metadata, PATIENCE_S)
 
     def _learn_header(self) -> None:
         """Nothing has been allowed yet, and refusals have a header, too: the Go client fails without one."""

@@ -203,3 +203,11 @@ def test_without_a_member_that_serves_nobody_moves(monkeypatch: pytest.MonkeyPat
         probes.close()
 
     check()
+
+
+@with_members(2)
+async def test_a_write_that_a_learner_rejects_goes_to_a_voter(upstream: Upstream, one: Fake, other: Fake) -> None:
+    one.act = lambda connection, stream_id, path, message: connection.fail(stream_id, *errors.NOT_SUPPORTED_FOR_LEARNER)
+    assert await ask(upstream, PUT) == (0, other.address.encode() + b" x")
+    other.act = one.act
+    assert (await ask(upstream, PUT))[0] == errors.NOT_SUPPORTED_FOR_LEARNER.code

@@ -172,8 +172,14 @@ class WatchStream:
             Op.MAY_READ,
             asked,
             lambda: self._on_permission(held, ""),
-            lambda code, text: self._on_permission(held, reason(code, text)),
+            lambda code, text: self._on_denied(held, code, text),
         )
+
+    def _on_denied(self, held: _Held, code: int, text: str) -> None:
+        if code == Code.UNAVAILABLE:  # the check failed, say in an election: clients retry a stream, but no create
+            self.end(code, text)
+        else:
+            self._on_permission(held, reason(code, text))
 
     def _on_permission(self, held: _Held, refusal: str) -> None:
         held.waits = False

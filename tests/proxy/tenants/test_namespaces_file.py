@@ -142,3 +142,12 @@ def test_sizes_may_have_units(name: str) -> None:
 def test_a_bad_byte_rate_is_rejected(text: str) -> None:
     said = refusal(f"{ALPHA}    limits:\n      read_bytes_per_second: {text}")
     assert said.startswith("tenants.yaml:7: tenants[0].limits.read_bytes_per_second: ")
+
+
+def test_numbers_may_be_quoted() -> None:
+    (tenant,) = parse(ALPHA + '    limits: {requests_per_second: "0.5", leases: "10", bytes: "4096"}').tenants
+    assert tenant.limits == Limits(requests_per_second=0.5, leases=10, bytes=4096)
+
+
+def test_a_no_break_space_is_named() -> None:
+    assert "no-break space" in refusal(ALPHA.replace("name: ", "name:\xa0"))

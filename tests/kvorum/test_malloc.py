@@ -1,0 +1,25 @@
+"""Memory that a burst has used goes back to the kernel."""
+
+import subprocess
+import sys
+
+from loadtest import processes
+from loadtest.launcher import wait_until
+
+BURST = """
+from kvorum import malloc
+malloc.TRIM_INTERVAL_S = 0.05
+malloc.keep_large_buffers()
+buffers = [b"x" * (1 << 20) for _ in range(200)]
+del buffers[:-1]
+print(flush=True)
+input()
+"""
+
+
+def test_free_memory_below_a_live_block_is_returned() -> None:
+    with subprocess.Popen([sys.executable, "-c", BURST], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline()
+        wait_until(lambda: processes.pss_bytes(process.pid) < 50 << 20, "the memory to be returned", 10)
+        process.communicate(b"\n")
+    assert process.returncode == 0

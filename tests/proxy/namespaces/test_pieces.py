@@ -1,0 +1,41 @@
+"""A reply that is processed in pieces equals one that is processed whole."""
+
+import random
+
+import pytest
+
+from kvorum.errors import ApiError
+from kvorum.pb.rpc_pb2 import RangeResponse
+from kvorum.proxy.namespaces.calls import strip_range
+from kvorum.proxy.namespaces.namespace import Namespace
+from kvorum.proxy.namespaces.passage import Passage
+from kvorum.proxy.namespaces.pieces import ReplyPieces
+
+PASSAGE = Passage(Namespace(b"a/"), strip_range)
+
+
+def reply(seed: int) -> bytes:
+    sizes = random.Random(seed).choices([0, 120, 16_380, 200_000], [30, 30, 5, 1], k=300)
+    kvs = [{"key": b"a/%d" % number, "value": b"\x12" * size} for number, size in enumerate(sizes)]
+    return RangeResponse(header={"revision": 9}, kvs=kvs, more=True, count=1000).SerializeToString()
+
+
+def in_pieces(message: bytes, frame_bytes: int) -> list[bytes]:
+    pieces = ReplyPieces(PASSAGE)
+    for at in range(0, len(message), frame_bytes):
+        pieces.feed(message[at : at + frame_bytes])
+    return pieces.finish()
+
+
+@pytest.mark.parametrize("frame_bytes", [97, 4096, 16_384])
+def test_the_result_is_the_same(frame_bytes: int) -> None:
+    message = reply(frame_bytes) + b"\xfa\x01\x03b/k"  # an unknown field
+    pieces = in_pieces(message, frame_bytes)
+    assert len(pieces) > 3
+    assert b"".join(pieces) == PASSAGE.reply(message)
+
+
+@pytest.mark.parametrize("bad", [RangeResponse(kvs=[{"key": b"b/k"}]).SerializeToString(), b"\x12" + b"\xff" * 20])
+def test_a_foreign_key_or_garbage_fails_the_call(bad: bytes) -> None:
+    with pytest.raises(ApiError):
+        in_pieces(reply(1) + bad + reply(2), 16_384)

@@ -1,0 +1,125 @@
+"""Bursts of large reads, at a member and through a proxy with tenants."""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from kvorum import methods
+from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeStreamResponse, TxnRequest, WatchRequest
+from kvorum.wire import frames
+from kvorum.wire.client import Channel
+from loadtest import processes
+from loadtest.launcher import Server
+from tests.calls import Api
+from tests.kvorum.wire.peer import ServerPeer
+from tests.servers import start_kvorum, start_proxy
+
+KEYS = [b"k%03d" % number for number in range(80)]
+VALUE = bytes(range(256)) * 2048
+LIST = RangeRequest(key=b"k", range_end=b"l")
+LIST_BYTES = len(KEYS) * len(VALUE)
+TENANTS = """tenants:
+  - {name: noisy, namespace: noisy/, default: true}
+  - {name: quiet, namespace: quiet/, authorities: [quiet.test]}
+"""
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Server]]:
+    file = tmp_path_factory.mktemp("tenants") / "tenants.yaml"
+    file.write_text(TENANTS)
+    with start_kvorum() as member, start_proxy([member.address], {"namespaces-file": str(file)}) as proxy:
+        for server in (member, proxy):
+            with Api(server.address) as api:
+                for key in KEYS:
+                    api(PutRequest(key=key, value=VALUE))
+        yield {"member": member, "proxy": proxy}
+
+
+@pytest.fixture(params=["member", "proxy"])
+def server(request: pytest.FixtureRequest, servers: dict[str, Server]) -> Server:
+    return servers[request.param]
+
+
+def listed(api: Api, request: RangeRequest | TxnRequest = LIST) -> list[bytes]:
+    reply = api(request, timeout_s=120)
+    kvs = reply.kvs if isinstance(request, RangeRequest) else reply.responses[0].response_range.kvs
+    return [kv.key for kv in kvs if kv.value == VALUE]
+
+
+@contextlib.contextmanager
+def bounded_memory(server: Server) -> Iterator[None]:
+    """No process of the server may grow by the size of five lists."""
+
+    def peak_bytes(pid: int) -> int:
+        return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
+
+    before = {}
+    for pid in processes.tree(server.pid):
+        Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak, see proc(5)
+        before[pid] = peak_bytes(pid)
+    yield
+    assert max(peak_bytes(pid) - peak for pid, peak in before.items()) < 5 * LIST_BYTES
+
+
+def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) -> None:
+    with (
+        bounded_memory(server),
+        Api(server.address) as noisy,
+        Api(server.address, authority="quiet.test") as quiet,
+        ThreadPoolExecutor(10) as threads,
+    ):
+        lists = [threads.submit(listed, noisy) for _ in range(10)]
+        while not all(one.done() for one in lists):
+            quiet(PutRequest(key=b"other"))
+        assert [one.result() for one in lists] == [KEYS] * 10
+
+
+def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
+    with Api(server.address) as api, ThreadPoolExecutor(3) as threads:
+        txns = [threads.submit(listed, api, TxnRequest(success=[{"request_range": LIST}])) for _ in range(3)]
+        gets = [api.begin(RangeRequest(key=key)) for key in KEYS * 2]
+        assert [one.result() for one in txns] == [KEYS] * 3
+        assert [one.outcome().kvs[0].key for one in gets] == KEYS * 2
+
+
+def test_a_client_that_stops_reading_starves_nobody(servers: dict[str, Server]) -> None:
+    member, peer = servers["member"], ServerPeer()
+    requests = [LIST] * 10 + [RangeRequest(key=KEYS[0])] * 600
+    calls = [peer.request(2 * n + 1, one.SerializeToString(), methods.RANGE) for n, one in enumerate(requests)]
+    host, port = member.address.split(":")
+    with bounded_memory(member), socket.create_connection((host, int(port))) as stalled, Api(member.address) as api:
+        stalled.sendall(frames.PREFACE + frames.settings({}) + b"".join(calls))
+        assert [listed(api) for _ in range(3)] == [KEYS] * 3
+
+
+def test_a_range_stream_waits_for_a_slow_client(server: Server) -> None:
+    async def keys() -> list[bytes]:
+        channel = Channel(server.address)
+        call = channel.stream(methods.RANGE_STREAM)
+        await call.send(LIST.SerializeToString())
+        call.half_close()
+        for _ in range(2):  # time enough to have sent all of the stream
+            await channel.unary(methods.RANGE, LIST.SerializeToString())
+        found = [kv.key async for one in call for kv in RangeStreamResponse.FromString(one).range_response.kvs]
+        await channel.close()
+        return found
+
+    assert asyncio.run(keys()) == KEYS
+
+
+def test_every_progress_request_is_answered_beside_lists(server: Server) -> None:
+    with Api(server.address) as api, api.watch() as watch, ThreadPoolExecutor(10) as threads:
+        watch.send(WatchRequest(create_request={"key": b"watched"}))
+        watch.wait(len)
+        lists = [threads.submit(listed, api, RangeRequest(key=b"k", range_end=b"l", limit=10)) for _ in range(40)]
+        while not all(one.done() for one in lists):
+            at = api(PutRequest(key=b"watched")).header.revision
+            watch.send(WatchRequest(progress_request={}))
+            watch.wait(lambda replies, at=at: (replies[-1].watch_id, replies[-1].header.revision) == (-1, at))
+        assert [one.result() for one in lists] == [KEYS[:10]] * 40
