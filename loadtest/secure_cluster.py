@@ -18,8 +18,8 @@ PASSWORD = "secret"
 class SecureCluster(Cluster):
     """The client certificate has no common name, so every client needs a token."""
 
-    def __init__(self, directory: Path, flags: Mapping[str, str]) -> None:
-        super().__init__(Kind.KVORUM, directory, 3, flags)
+    def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM) -> None:
+        super().__init__(kind, directory, 3, flags)
         self.directory = directory
         wanted = [Wanted("server", ("127.0.0.1",)), Wanted("client", (), has_common_name=False)]
         provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
@@ -53,15 +53,17 @@ class SecureCluster(Cluster):
 
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         """A proxy for all members, with mTLS on both sides."""
-        return running_proxy(Kind.KVORUM, self.addresses, {**self._client_flags, **self._server_flags, **(flags or {})})
+        return running_proxy(self.kind, self.addresses, {**self._client_flags, **self._server_flags, **(flags or {})})
 
 
 @contextlib.contextmanager
-def running_secure_cluster(flags: Mapping[str, str], users: Sequence[str] = ()) -> Iterator[SecureCluster]:
+def running_secure_cluster(
+    flags: Mapping[str, str], users: Sequence[str] = (), *, kind: Kind = Kind.KVORUM
+) -> Iterator[SecureCluster]:
     """A cluster that serves. Besides root it has `users`, each with access to the prefix `USER/`."""
     with (
         tempfile.TemporaryDirectory(prefix="kvorum-secure-") as directory,
-        contextlib.closing(SecureCluster(Path(directory), flags)) as cluster,
+        contextlib.closing(SecureCluster(Path(directory), flags, kind=kind)) as cluster,
     ):
         cluster.start()
         with Client(cluster.addresses, tls=cluster.tls, timeout=30) as client:

@@ -369,7 +369,7 @@ class Calls:
                 elif call is not None and not body:  # executed; the answer may take its time (C7)
                     waiting[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:
-                    call[0].part(call[1], body)  # type: ignore[attr-defined]  # only PartSinks ask for such
+                    call[0].part(call[1], body)  # only PartSinks ask for such
                 continue
             else:
                 call = waiting.pop(sequence, None)

@@ -156,7 +156,18 @@ def test_a_tenant_s_use(front):
         "watches": 0,
         "keys": 3,
         "bytes": 100,
-        "limits": {"requests_per_second": 2, "watches": None, "keys": 5, "bytes": None},
+        "leases": None,
+        "written_bytes": None,
+        "read_bytes": None,
+        "limits": {
+            "requests_per_second": 2,
+            "watches": None,
+            "keys": 5,
+            "bytes": None,
+            "leases": None,
+            "write_bytes_per_second": None,
+            "read_bytes_per_second": None,
+        },
         "refused": {"keys": 2},
     }
 

@@ -19,11 +19,11 @@ export async function open(main, signal) {
         const [use, status] = await Promise.all([api.get("use", signal), api.call("maintenance/status", {}, signal)]);
         // A worker that began anew counts from zero.
         const passed = before && use.requests >= before.requests ? use.at - before.at : 0;
-        const requests = passed > 0 ? (use.requests - before.requests) / passed : null;
+        const [requests, written, read] = ["requests", "written_bytes", "read_bytes"].map((name) => (passed > 0 ? Math.max(0, use[name] - before[name]) / passed : null));
         if (!before) wait = FIRST_MS;
         before = use;
         fill(heading, use.tenant === null ? "Proxy" : ["Use of ", h("bdi", {}, use.tenant)]);
-        fill(place, troubles(status), use.tenant === null ? ofProxy(use, requests) : ofTenant(use, requests));
+        fill(place, troubles(status), use.tenant === null ? ofProxy(use, requests) : ofTenant(use, requests, written, read));
       }
     } catch (error) {
       if (signal.aborted) return;
@@ -43,7 +43,8 @@ function troubles({ leader = "0", errors = [] }) {
   ];
 }
 
-function ofTenant({ watches, keys, bytes, limits, refused }, requests) {
+function ofTenant({ watches, keys, bytes, leases, limits, refused }, requests, written, read) {
+  const wholeBytes = (number) => size(Math.round(number));
   const line = (name, used, most, refusals, format) =>
     h(
       "tr",
@@ -60,6 +61,9 @@ function ofTenant({ watches, keys, bytes, limits, refused }, requests) {
       line("Keys", keys, limits.keys, refused.keys, count),
       // They are counted for those alone whose keys or bytes are limited.
       (bytes !== null || limits.bytes !== null) && line("Size of keys and values", bytes, limits.bytes, refused.bytes, size),
+      limits.write_bytes_per_second !== null && line("Written per second", written, limits.write_bytes_per_second, refused.write_bytes_per_second, wholeBytes),
+      limits.read_bytes_per_second !== null && line("Read per second", read, limits.read_bytes_per_second, refused.read_bytes_per_second, wholeBytes),
+      limits.leases !== null && line("Leases", leases, limits.leases, refused.leases, count),
     ),
     h("p", { className: "empty" }, "What is over a limit is refused. Requests and watches are those at this proxy, refusals those since it began."),
   ];

@@ -13,12 +13,22 @@ from kvorum.node.apply.auth.tokens import SimpleTokens
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.long_reads import MAX_TASKS, WHOLE_BYTES
+from kvorum.node.apply.long_reads import MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW, WHOLE_BYTES
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads import Reads
 from kvorum.node.apply.times import Times
-from kvorum.node.links.frames import HEADER_BYTES, Kind
-from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, PIECE, Known, Op, pack_user
+from kvorum.node.links.frames import HEADER_BYTES, Kind, pack, unpack
+from kvorum.node.links.requests import (
+    DEFERRABLE,
+    FIRST_READ_SEQUENCE,
+    MORE,
+    PIECE,
+    STREAM_CREDIT,
+    Known,
+    Op,
+    pack_read,
+    pack_user,
+)
 from kvorum.node.slow_lines import SlowLines
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import (
@@ -533,3 +543,19 @@ def test_a_transaction_that_writes_cannot_come_past_the_log(under_test: ReadsUnd
     under_test.reads.on_frame(reads((Op.TXN_READ, TxnRequest(success=[put_op(b"a")]).SerializeToString())))
     with pytest.raises(AssertionError, match="was not logged"):
         under_test.turn()
+
+
+def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(under_test: ReadsUnderTest) -> None:
+    under_test.fill(1000)
+    sequence = FIRST_READ_SEQUENCE + 9
+    read = pack_read(Op.RANGE_STREAM, sequence, get(b"k", b"l")[1], DEFERRABLE)
+    under_test.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+    under_test.turn()
+    under_test.clock.now_s += 2 * STREAM_VIEW_S
+    under_test.turn()
+    assert [code for _, code, _ in under_test.taken()] == [MORE] * STREAM_WINDOW
+    assert under_test.reads.long_reads == 0
+    for goes_on, code in ((True, MORE), (False, Code.CANCELLED)):
+        replies = under_test.ask((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, goes_on)))
+        assert [reply[:2] for reply in replies] == [(0, 0), (9, code)]
+    assert under_test.reads.long_reads == 0

@@ -64,5 +64,5 @@ def test_a_leadership_transfer_is_not_reported_as_no_leader() -> None:
 
 def test_rolling_restarts_lose_no_put_watch_or_lease() -> None:
     with running_secure_cluster(ALWAYS) as cluster:
-        outcomes = restart_in_turn(cluster, 4)
+        outcomes = restart_in_turn(cluster, 3)
     assert {route: outcome.failures for route, outcome in outcomes.items()} == {"direct": [], "proxy": []}

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum import errors
 from tests.node.front.watch.test_watch import client, created, revisions, world
 from tests.node.watch.assembly import Client, World
 
@@ -34,3 +35,14 @@ def test_A30_a_create_that_may_be_is_answered_though_users_are_on(
     monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.reply(0, b""))
     world.with_users = True
     assert not created(world, client, key=b"a").canceled
+
+
+def test_a_permission_check_that_cannot_be_made_closes_the_stream(
+    world: World, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = world.fronts[0].member.calls
+    monkeypatch.setattr(calls, "with_users", True)
+    monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.fail(0, *errors.LEADER_CHANGED))
+    client.create()
+    world.run()
+    assert (client.take(), client.status) == ([], errors.LEADER_CHANGED)
