@@ -1,0 +1,1 @@
+"""Benchmarks that run on their own, outside `make bench`."""
