@@ -89,7 +89,7 @@ class Lifeline:
         """Say why this process is about to end itself: the member begins a new generation."""
         self._send(Word.FAILED, text)
 
-    def fatal(self, text: str) -> None:
+    def give_up(self, text: str) -> None:
         """Report an error that a new generation would meet again: the member exits."""
         self._send(Word.FATAL, text)
 

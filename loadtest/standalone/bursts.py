@@ -82,19 +82,15 @@ async def delete_range(client: AsyncClient, count: int) -> None:
         puts = [PutRequest(key=key(number), value=b"value") for number in range(first, min(count, first + TXN_PUTS))]
         await client.call(api.TXN, TxnRequest(success=[RequestOp(request_put=put) for put in puts]))
 
-    async def watch(first: int) -> None:
+    async def receive(first: int) -> None:
         events = 0
-        async for response in client.watch_replies(WatchCreateRequest(key=key(first), range_end=key(count))):
-            if response.created:
-                await created.wait()
-            events += len(response.events)
-            if events == count - first:
-                return
+        while events < count - first:
+            events += len((await streams[first].next()).events)
 
     await for_each(range(0, count, TXN_PUTS), fill, 8)
-    created = asyncio.Barrier(WATCHES + 1)
-    watches = asyncio.gather(*map(watch, range(WATCHES)))
-    await created.wait()
+    streams = [client.watch_replies(WatchCreateRequest(key=key(n), range_end=key(count))) for n in range(WATCHES)]
+    await asyncio.gather(*(stream.open() for stream in streams))
+    watches = asyncio.gather(*map(receive, range(WATCHES)))
     began = time.monotonic()
     (outcome,) = await asyncio.gather(client.delete(prefix="burst/"), return_exceptions=True)
     print(f"after {time.monotonic() - began:.1f} s: {outcome!r}")  # it may outlast the member's request timeout

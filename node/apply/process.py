@@ -647,7 +647,7 @@ def main(child: ChildContext) -> None:
     except Exception as error:
         damage = damage_behind(error)
         if damage is not None:
-            child.lifeline.fatal(f"{child.config.db_path}: {describe(damage)}")
+            child.lifeline.give_up(f"{child.config.db_path}: {describe(damage)}")
         raise
 
 
