@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 # In the order of tests/conftest.py, which begins with the longest files.
 PARALLEL = --numprocesses=$(or $(JOBS),3) --dist=loadfile --no-loadscope-reorder
 
-.PHONY: run cluster test test-fast lint types compiled-tests proto bench loadtest crash sim upgrade test-lowest clean help
+.PHONY: run cluster test test-fast lint types compiled-tests proto bench loadtest crash damage sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -60,9 +60,15 @@ loadtest: $(VENV)/installed-test  ## locust against servers of its own: SCENARIO
 	  --duration $(or $(DURATION),10s) --target $(or $(TARGET),member) --members $(or $(MEMBERS),1) \
 	  --tenants $(or $(TENANTS),4) $(ARGS)
 
+# `make test` uses fixed seeds, so that its result repeats. The long rounds draw new ones and print them.
+crash damage sim: export KVORUM_FRESH_SEEDS = 1
+
 crash: $(VENV)/installed-test  ## the long round of faults: kills of one member (ROUNDS=25), a cluster (CLUSTER_SECONDS=300), its clients (CLIENT_SECONDS=300)
 	KVORUM_CRASH_ROUNDS=$(or $(ROUNDS),25) KVORUM_CLUSTER_SECONDS=$(or $(CLUSTER_SECONDS),300) \
 	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) $(BIN)/python -m pytest tests/crash tests/kvorum/client/faults -s $(ARGS)
+
+damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
+	KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -42,6 +42,14 @@ groups:
             With NOSPACE nothing that takes space can be written: compact, defragment, then `etcdctl alarm disarm`.
             With CORRUPT the member's data is not the cluster's: replace it.
 
+      - alert: KvorumStoreFailing
+        expr: kvorum_store_failing{job="etcd"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }}: the store of {{ $labels.instance }} is corrupt or has I/O errors'
+          description: >-
+            `etcdctl endpoint status` names the file. Replace a corrupt member; otherwise free space or repair the disk.
+
       - alert: KvorumSpaceLow
         expr: >-
           etcd_mvcc_db_total_size_in_use_in_bytes{job="etcd"} / (etcd_server_quota_backend_bytes{job="etcd"} > 0) > 0.8

@@ -53,6 +53,13 @@ CASES = (
         "c: no majority of the members answers",
     ),
     Case(
+        "KvorumStoreFailing",
+        {'kvorum_store_failing{job="etcd",cluster="c",instance="a"}': "0x4 1x4"},
+        *(4, 5),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: the store of a is corrupt or has I/O errors",
+    ),
+    Case(
         "KvorumNoLeader",
         {'etcd_server_has_leader{job="etcd",cluster="c",instance="a"}': "1x4 0x4"},
         *(5, 6),

@@ -215,6 +215,22 @@ def test_a_lease_expires_only_after_the_keep_alives_that_came(
     assert apply.proposals() == [(Op.LEASE_REVOKE, LeaseRevokeRequest(ID=5).SerializeToString())]
 
 
+def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvorum.node.apply.lease.IN_FLIGHT", 10)
+    clock = MonotonicClock()
+    apply = ApplyUnderTest(tmp_path, now=clock)
+    apply.lead()
+    apply.turn(apply.entries(normal(batch(*(LeaseGrantRequest(ID=n, TTL=2) for n in range(1, 51))))))
+    for _ in range(6):
+        clock.now_s += 0.5
+        apply.turn()
+    for _ in range(5):
+        (proposed,) = apply.links.take(Process.RAFT, Kind.PROPOSALS)
+        apply.turn(apply.entries(normal(proposed[HEADER_BYTES:])))
+    assert len(apply.apply._lessor) == 0
+    apply.close()
+
+
 def test_a_long_backlog_is_worked_off_turn_by_turn(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant 9: reads are answered between two turns, and the process says that it lives."""
     apply.lead()
