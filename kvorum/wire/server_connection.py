@@ -292,6 +292,10 @@ class ServerConnection(KeptConnection):
 
     # What the core calls.
 
+    def lost(self, text: str) -> None:
+        super().lost(text)
+        self._largest_reply = None  # its `gone` may lead back here, and servers do not collect cycles
+
     def _own_settings(self) -> dict[int, int]:
         settings = super()._own_settings()
         if self.server_limits.max_concurrent_streams < frames.UNLIMITED_STREAMS:
