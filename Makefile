@@ -65,7 +65,8 @@ crash damage sim: export KVORUM_FRESH_SEEDS = 1
 
 crash: $(VENV)/installed-test  ## the long round of faults: kills of one member (ROUNDS=25), a cluster (CLUSTER_SECONDS=300), its clients (CLIENT_SECONDS=300)
 	KVORUM_CRASH_ROUNDS=$(or $(ROUNDS),25) KVORUM_CLUSTER_SECONDS=$(or $(CLUSTER_SECONDS),300) \
-	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) $(BIN)/python -m pytest tests/crash tests/kvorum/client/faults -s $(ARGS)
+	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) KVORUM_UPGRADE_WRITES=2000 \
+	  $(BIN)/python -m pytest tests/crash tests/upgrade tests/kvorum/client/faults -s $(ARGS)
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
 	KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)

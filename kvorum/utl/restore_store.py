@@ -20,8 +20,8 @@ from kvorum.node.identity import read_identity
 from kvorum.node.links.frames import ENTRY_HEADER
 from kvorum.node.membership import Row
 from kvorum.node.raft.core.messages import Entry
+from kvorum.node.raft.data_check import METADATA
 from kvorum.node.raft.wal.errors import LogError
-from kvorum.node.start.data_check import METADATA
 from kvorum.progress import Progress
 from kvorum.resolver import Resolve
 from kvorum.utl.new_member import NewMember, make_data_dir

@@ -12,9 +12,9 @@ from kvorum.node.apply.mvcc.errors import REMEDY
 from kvorum.node.apply.mvcc.rows import CURRENT
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, read_identity
+from kvorum.node.raft import data_check
 from kvorum.node.raft.wal.read_only import read_log
 from kvorum.node.raft.wal.replay import Replay
-from kvorum.node.start import data_check
 from kvorum.progress import Progress
 from kvorum.utl.files import patience_s, told
 from kvorum.utl.stopped_member import read_store, stopped

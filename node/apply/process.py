@@ -71,8 +71,8 @@ from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
 from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
+from kvorum.node.processes.start_gate import confirm_store
 from kvorum.node.slow_lines import SlowLines
-from kvorum.node.start.data_check import confirm_store
 from kvorum.pb.rpc_pb2 import AlarmType
 
 TICK_S: Final = 0.5

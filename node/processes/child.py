@@ -95,7 +95,7 @@ class ChildContext:
     remotes: tuple[tuple[int, tuple[str, ...]], ...] = ()
     indexes: SharedIndexes = field(default_factory=SharedIndexes)  # the same for all processes of a generation
     start_gate: list[int] = field(default_factory=list)
-    """In raft and apply, the socket of `kvorum.node.start.data_check`, until the process has passed the gate."""
+    """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""
 
     def fds(self, run_dir: SocketDir | None) -> list[int]:
         """The open files that it needs of its supervisor's."""

@@ -23,14 +23,14 @@ from kvorum.node.raft import changes
 from kvorum.node.raft.core import RaftConfig
 from kvorum.node.raft.core.change import decode_change, encode_change
 from kvorum.node.raft.core.messages import Entry, EntryType, HardState
+from kvorum.node.raft.data_check import METADATA as METADATA
+from kvorum.node.raft.data_check import LogMismatch as LogMismatch
+from kvorum.node.raft.data_check import check_position, confirm_wal
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
 from kvorum.node.raft.wal.replay import Replay
-from kvorum.node.start.data_check import METADATA as METADATA
-from kvorum.node.start.data_check import LogMismatch as LogMismatch
-from kvorum.node.start.data_check import check_position, confirm_wal
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 
 READ_BYTES: Final = 1 << 20

@@ -431,9 +431,9 @@ class TestLock:
 
 def test_children_inherit_nothing_else(member: Member) -> None:
     """Besides the standard streams: the lock, its line, its listeners, and the pipe that tells of its end; and the run
-    directory, whose path is too long here for sockets."""
+    directory, whose path is too long here for sockets. Raft and apply also have the start gate."""
     member.start()
-    for name, sockets in (("apply0", 1), ("front0", 2), ("raft0", 2)):
+    for name, sockets in (("apply0", 2), ("front0", 2), ("raft0", 3)):
         pid, run_dir = member.report(name)["pid"], member.report(name)["run_dir"]
         links = [str(fd.readlink()) for fd in Path(f"/proc/{pid}/fd").iterdir() if int(fd.name) > 2]
         kinds = sorted(link.partition(":")[0] for link in links if link != "/dev/null")

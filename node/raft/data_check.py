@@ -1,26 +1,19 @@
-"""The start gate: neither raft nor apply writes to the data directory until both have found their part intact.
-
-Apply reads the store read-only and sends its cursor. Raft replays the WAL, checks that it belongs to this member and
-this store, and acknowledges. A process that finds damage exits instead, and the supervisor kills the other one.
-"""
+"""Checks that a WAL belongs to its member and continues its store."""
 
 from __future__ import annotations
 
-import os
-import select
 import struct
 from collections.abc import Callable
 from typing import Final
 
 from kvorum.node import snapshot_places as places
 from kvorum.node.processes.child import ChildContext
+from kvorum.node.processes.start_gate import await_store
 from kvorum.node.raft.wal.entries import EntryIndex
 from kvorum.node.raft.wal.replay import Replay
 
 METADATA: Final = struct.Struct("<QQ")
 """The WAL's metadata: member id and cluster id."""
-
-_CURSOR: Final = struct.Struct("<QQ")
 
 
 class LogMismatch(Exception):
@@ -79,37 +72,17 @@ def pending_snapshot(snap_path: str, replay: Replay | None) -> str | None:
     return None
 
 
-def confirm_store(child: ChildContext, index: int, term: int) -> bool:
-    """Apply's side: waits until it may write. False if the supervisor requests a stop first."""
-    if not child.start_gate:
-        return True
-    gate = child.start_gate.pop()
-    os.write(gate, _CURSOR.pack(index, term))
-    return _receive(child, gate) is not None
-
-
 def confirm_wal(child: ChildContext, replay: Replay | None) -> bool:
-    """Raft's side, likewise; `replay` is None before a WAL is created. Raises LogMismatch."""
+    """Passes the start gate, or returns False to stop; `replay` is None before a WAL is created. Raises LogMismatch."""
     config = child.config
     if replay is not None:
         check_owner(
             replay.metadata, child.member_id, child.cluster_id, data_dir=config.data_dir, wal_path=config.wal_path
         )
-    if not child.start_gate:
-        return True
-    gate = child.start_gate.pop()
-    cursor = _receive(child, gate)
-    if cursor is None:
-        return False
-    if pending_snapshot(config.snap_path, replay) is None:
-        check_replay(replay, *_CURSOR.unpack(cursor), db_path=config.db_path, wal_path=config.wal_path)
-    os.write(gate, cursor)
-    return True
 
+    def check(index: int, term: int) -> None:
+        if not is_replaced:
+            check_replay(replay, index, term, db_path=config.db_path, wal_path=config.wal_path)
 
-def _receive(child: ChildContext, gate: int) -> bytes | None:
-    poll = select.poll()
-    poll.register(gate, select.POLLIN)
-    poll.register(child.lifeline, select.POLLIN)
-    poll.poll()
-    return None if child.lifeline.stop_requested() else os.read(gate, _CURSOR.size)
+    is_replaced = pending_snapshot(config.snap_path, replay) is not None
+    return await_store(child, check)
