@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 # In the order of tests/conftest.py, which begins with the longest files.
 PARALLEL = --numprocesses=$(or $(JOBS),3) --dist=loadfile --no-loadscope-reorder
 
-.PHONY: run cluster test test-fast lint types compiled-tests proto bench loadtest crash damage sim upgrade test-lowest clean help
+.PHONY: run cluster test test-fast lint types compiled-tests proto bench loadtest crash damage restarts sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -70,6 +70,9 @@ crash: $(VENV)/installed-test  ## the long round of faults: kills of one member 
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
 	KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
+
+restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
+	$(BIN)/python -m loadtest.rolling_restart $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -106,6 +106,14 @@ def _all_healths(session: Session, endpoints: Sequence[str]) -> list[Health]:
         return list(pool.map(partial(_health, session), endpoints))
 
 
+def _storage_error(session: Session, endpoint: str) -> str:
+    """A member reports a corrupt store in Status only, since an alarm would stop the whole cluster."""
+    try:
+        return "; ".join(session.ask(StatusRequest(), endpoint=endpoint).errors)
+    except Failed:  # etcd serves Status to root only, and the read has already succeeded
+        return ""
+
+
 def _health(session: Session, endpoint: str) -> Health:
     began = time.monotonic_ns()
     error = ""
@@ -113,8 +121,7 @@ def _health(session: Session, endpoint: str) -> Health:
         confirm(session, endpoint)
         alarms: AlarmResponse = session.ask(AlarmRequest(), endpoint=endpoint)
         names = [ALARMS[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
-        if names:
-            error = f"Active Alarm(s): {', '.join(names)}"
+        error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
     except Failed as failure:
         error = failure.text
     return Health(endpoint, not error, format_duration(time.monotonic_ns() - began), error)

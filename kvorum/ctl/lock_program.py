@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from typing import Final
 
 from kvorum.cli.commands import EXIT_FAILED, reason
@@ -21,20 +22,35 @@ KILL_AFTER_S: Final = 5.0
 
 
 def run(program: list[str], held: Held, terminate_on_loss: bool) -> int:
-    """The program's exit code. The terminal sends it SIGINT directly; SIGTERM is forwarded."""
+    """The program's exit code. SIGTERM is forwarded to it.
+
+    With `terminate_on_loss` it gets a process group, so that its children end too, and the terminal's signals are
+    forwarded as well.
+    """
     variables = {"ETCD_LOCK_KEY": os.fsdecode(held.key), "ETCD_LOCK_REV": str(held.header.revision)}
     signal.signal(signal.SIGINT, lambda *_: None)
     try:
-        child = subprocess.Popen(program, stdin=subprocess.DEVNULL, env={**os.environ, **variables})
+        child = subprocess.Popen(
+            program,
+            stdin=subprocess.DEVNULL,
+            env={**os.environ, **variables},
+            process_group=0 if terminate_on_loss else None,
+        )
     except OSError as error:
         sys.stderr.write(f"Error: {reason(error)}\n")
         return EXIT_FAILED
-    signal.signal(signal.SIGTERM, lambda *_: child.terminate())
+    if terminate_on_loss:
+        for forwarded in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
+            signal.signal(forwarded, lambda number, _frame: _signal_group(child, number))
+    else:
+        signal.signal(signal.SIGTERM, lambda *_: child.terminate())
     exited = threading.Event()
     threading.Thread(target=_watch_key, args=(held, exited), daemon=True).start()
     threading.Thread(target=_handle_loss, args=(held, exited, child, terminate_on_loss), daemon=True).start()
     code = child.wait()
     exited.set()
+    if terminate_on_loss and held.lost.is_set():
+        _signal_group(child, signal.SIGKILL)  # children that outlive the program
     if code:
         sys.stderr.write(f"Error: {f'exit status {code}' if code > 0 else f'signal: {signal.strsignal(-code)}'}\n")
     return code if code >= 0 else EXIT_FAILED
@@ -61,9 +77,14 @@ def _handle_loss(held: Held, exited: threading.Event, child: subprocess.Popen[by
     try:
         _warn("the lock was lost; terminating the program")
     finally:  # also if stderr is closed
-        child.terminate()
+        _signal_group(child, signal.SIGTERM)
         if not exited.wait(KILL_AFTER_S):
-            child.kill()
+            _signal_group(child, signal.SIGKILL)
+
+
+def _signal_group(child: subprocess.Popen[bytes], number: int) -> None:
+    with suppress(ProcessLookupError):  # all have exited
+        os.killpg(child.pid, number)
 
 
 def _warn(text: str) -> None:

@@ -40,6 +40,11 @@ def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
     try:
         with read_store(Path(path)) as unchanged:  # a damaged store stays as it is
             unchanged.verify()
+            if unlisted := unchanged.unlisted_files():
+                raise DataDirError(
+                    f"the MANIFEST of {path} lacks {', '.join(unlisted)}, which defrag would delete. If the member "
+                    "crashed, start and stop it once; otherwise run `kvorumutl verify`"
+                )
         database = Database(path)
         try:
             before = database.size_bytes

@@ -34,7 +34,7 @@ def verify(call: Call) -> None:
         if all(passed) and _report("consistency", checks.consistency):
             return
     message = f"{data_dir} is damaged: {REMEDY}"
-    if passed[-1]:
+    if passed[-1] and not all(passed):
         message += f". If no other member has the data, try `kvorumutl snapshot restore {data_dir}`"
     raise Failed(message)
 
@@ -82,7 +82,9 @@ class _Checks:
                 keys += row.startswith(CURRENT)
                 progress.advance(len(row) + len(value))
             self._cursor, revision, _ = database.position
-        return f"entry {self._cursor.index}, revision {revision}, {keys} keys"
+            unlisted = ", ".join(database.unlisted_files())
+        note = unlisted and f"; the MANIFEST lacks {unlisted}, after a crash or because it is truncated"
+        return f"entry {self._cursor.index}, revision {revision}, {keys} keys{note}"
 
     def consistency(self) -> str:
         identity, replay, cursor, wal_path = self._identity, self._replay, self._cursor, self._wal_path

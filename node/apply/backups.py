@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Protocol
 
 from kvorum.log import Logger
@@ -152,6 +153,8 @@ class Backups:
             for ask in self._asks:
                 self._files.link(path, self._place(*ask))
         except ReadFailed as error:
+            # The checkpoint is about to be removed; its files are links to those of the store.
+            error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
             self._on_damage(error)
             self._failure = f"cannot make a snapshot: {describe(error)}"
         except Exception as error:  # the database names the reason in its text alone

@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.log import Logger
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.errors import is_damage, is_database_error
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage, is_database_error
 from kvorum.node.apply.outbox import Outbox
 
 MOST_ROWS: Final = 100
@@ -50,11 +50,12 @@ class Compactor:
         self._waiting: deque[tuple[int, int, int, bytes]] = deque()
         self._began_at: float | None = None  # of the compaction under way
         self._next_at = 0.0
+        self._damage: ReadFailed | None = None
 
     @property
     def due_at(self) -> float | None:
         """When `run` has something to do; None without a compaction."""
-        return None if self._compaction.idle else self._next_at
+        return None if self._compaction.idle or self._damage else self._next_at
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
         """See PhysicalWaits. An empty part tells the front that the request itself is executed."""
@@ -62,7 +63,14 @@ class Compactor:
         self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
 
     def run(self) -> None:
-        """A slice of the compaction under way, if it is time. Raises the database's error if it is corrupt."""
+        """A slice of the compaction under way, if it is time.
+
+        Damage in the history suspends compaction, so that the live keys stay readable. Raises the database's error if
+        damage blocks writes.
+        """
+        if self._damage is not None:
+            self._fail_waiting(self._damage)
+            return
         compaction = self._compaction
         started = self._now()
         if compaction.idle or started < self._next_at:
@@ -74,6 +82,10 @@ class Compactor:
         try:
             compaction.step(rows)
         except Exception as error:
+            if isinstance(error, ReadFailed) and is_damage(error):
+                self._damage = error
+                self._fail_waiting(error)
+                return
             if not is_database_error(error) or is_damage(error):
                 raise
             self._logger.error("cannot compact the database, trying again", error=str(error))
@@ -91,3 +103,8 @@ class Compactor:
             while self._waiting and self._waiting[0][0] <= compaction.finished_revision:
                 _, front, sequence, reply = self._waiting.popleft()
                 self._outbox.reply(front, sequence, reply)
+
+    def _fail_waiting(self, error: ReadFailed) -> None:
+        while self._waiting:
+            _, front, sequence, _ = self._waiting.popleft()
+            self._outbox.fail(front, sequence, *error.status)

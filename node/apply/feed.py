@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 from kvorum.errors import COMPACTED, ApiError
+from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.apply.mvcc.keyspace import interval
 from kvorum.node.links.events import (
@@ -21,6 +22,7 @@ from kvorum.node.links.events import (
     decode_ask,
     encode_gap,
     encode_history,
+    encode_history_error,
     encode_marker,
     encode_revision,
 )
@@ -153,6 +155,8 @@ class Feed:
             revisions, to = yield from self._history(
                 ask.start, max_rows=ask.max_rows, max_bytes=ask.max_bytes, ranges=ranges, want_prev=ask.want_prev
             )
+        except ReadFailed as error:
+            yield encode_history_error(ask.ask, ask.start, compacted, error.status.message)
         except ApiError as error:
             if error.status is not COMPACTED:
                 raise

@@ -60,6 +60,8 @@ class History(NamedTuple):
     compacted: int
     refused: bool
     revisions: list[RevisionChanges]
+    error: str = ""
+    """Why the store could not read them."""
 
 
 class Gap(NamedTuple):
@@ -82,6 +84,7 @@ _GAP: Final = struct.Struct("<Q")
 _HAS_PREV: Final = 1
 _REFUSED: Final = 2
 _WITH_USERS: Final = 4
+_FAILED: Final = 8
 
 
 def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> bytes:
@@ -122,6 +125,12 @@ def encode_history(
         parts += (_PAST.pack(revision, len(body)), body)
     body = b"".join(parts)
     return _ITEM.pack(Item.HISTORY, _REFUSED if revisions is None else 0, len(body), end) + body
+
+
+def encode_history_error(ask: int, start: int, compacted: int, error: str) -> bytes:
+    """A HISTORY item for revisions that the store cannot read."""
+    body = _HISTORY.pack(ask, start, compacted) + error.encode()
+    return _ITEM.pack(Item.HISTORY, _FAILED, len(body), 0) + body
 
 
 def _encode_changes(changes: list[Change], with_prev: bool) -> bytes:
@@ -169,12 +178,13 @@ def decode(data: bytes, at: int = 0) -> Iterator[Revision | Marker | History | G
             ask, start, compacted = _HISTORY.unpack_from(data, at)
             at += _HISTORY.size
             revisions: list[RevisionChanges] = []
-            while at < end:
+            error = data[at:end].decode() if flags == _FAILED else ""
+            while at < end and not error:
                 past, length = _PAST.unpack_from(data, at)
                 at += _PAST.size
                 revisions.append((past, _decode_changes(data, at, at + length)))
                 at += length
-            yield History(ask, start, revision, compacted, flags == _REFUSED, revisions)
+            yield History(ask, start, revision, compacted, flags == _REFUSED, revisions, error)
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
             (start,) = _GAP.unpack_from(data, at)

@@ -13,6 +13,7 @@ it was made. The items of DELIVERIES are in the order of the revisions they spea
     CAUGHT_UP  past events for registrations that are behind, and the revision up to which they are now served
     BEHIND     no registration is live any more; the groups are void, and all go on from where they stand
     COMPACTED  a registration has ended: what it wanted next is compacted
+    FAILED     a registration has ended: the store cannot read what it wanted next
 
 ANSWERED, LIVE and CAUGHT_UP name the revision up to which every live group has been given all it wants; at EVENTS that
 is the one before.
@@ -49,6 +50,7 @@ class WatchDelivery(IntEnum):
     CAUGHT_UP = 4
     BEHIND = 5
     COMPACTED = 6
+    FAILED = 7
 
 
 class Create(NamedTuple):
@@ -148,3 +150,9 @@ def encode_behind() -> bytes:
 def encode_compacted(handle: int, compacted: int) -> bytes:
     """A COMPACTED item; `compacted` is the store's compacted revision."""
     return ITEM.pack(WatchDelivery.COMPACTED, 0, 0, 8, compacted) + handle.to_bytes(8, "little")
+
+
+def encode_failed(handle: int, error: str) -> bytes:
+    """A FAILED item."""
+    body = handle.to_bytes(8, "little") + error.encode()
+    return ITEM.pack(WatchDelivery.FAILED, 0, 0, len(body), 0) + body

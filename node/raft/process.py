@@ -18,6 +18,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
+from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.hash_asks import HashAsks
@@ -28,6 +29,7 @@ from kvorum.node.raft.snapshots.sending import SnapshotSending
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
+from kvorum.node.raft.wal.errors import LogDamaged
 from kvorum.node.raft.wal.log import WriteAheadLog
 
 LATE_TICKS: Final = 2
@@ -251,6 +253,9 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
         log = open_log(child, logger, activity)
     except Stopped:
         return
+    except (LogDamaged, LogMismatch) as error:
+        child.lifeline.give_up(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
+        raise
     places.settle(child.config.snap_path, log.snapshot.index, places.Files())
 
     def build(fail: event_loop.Fail) -> RaftProcess:

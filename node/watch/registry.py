@@ -40,6 +40,7 @@ from kvorum.node.links.watches import (
     encode_behind,
     encode_compacted,
     encode_events,
+    encode_failed,
     encode_live,
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
@@ -263,7 +264,10 @@ class Registry:
             self._place(watcher)
 
     def _end_compacted(self, watcher: Watcher) -> None:
-        watcher.front.outbox.push(encode_compacted(watcher.handle, self.compacted))
+        self._end(watcher, encode_compacted(watcher.handle, self.compacted))
+
+    def _end(self, watcher: Watcher, item: bytes) -> None:
+        watcher.front.outbox.push(item)
         watcher.place = Phase.ASKED  # it is in no structure any more
         self._forget(watcher)
 
@@ -275,6 +279,9 @@ class Registry:
         if history.refused:
             for watcher in lane.take_below(self.compacted):
                 self._end_compacted(watcher)
+        elif history.error:
+            for watcher in lane.take_at(history.start):
+                self._end(watcher, encode_failed(watcher.handle, history.error))
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
             self._catch_up(lane, history.start, history.end, history.revisions)

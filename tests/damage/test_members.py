@@ -6,6 +6,8 @@ from http.client import HTTPConnection
 
 import pytest
 
+from kvorum.cli.commands import run
+from kvorum.ctl.commands import ROOT as CTL
 from kvorum.errors import ApiError, Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.launcher import Kind, Server, wait_until
@@ -45,13 +47,19 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path)
         wait_until(lambda: sst.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
         assert get(follower, "/health")[0] == 503
         assert "\nkvorum_store_failing 1" in get(follower, "/metrics")[1]
-        with pytest.raises(ApiError, match=sst.name):
+        with pytest.raises(ApiError, match=str(sst)):
             save(follower.address, tmp_path / "backup")
         with Api(follower.address) as api, Api(leader.address) as healthy:
             status = api.status(rpc.RangeRequest(key=b"key", revision=52))
             assert status.code == Code.UNAVAILABLE
             for text in (status.message, api(rpc.StatusRequest()).errors[0]):
                 assert sst.name in text and "replace this member" in text
+            with api.watch() as watch:
+                watch.send(rpc.WatchRequest(create_request={"key": b"key", "start_revision": 2}))
+                assert watch.ended().code == Code.UNAVAILABLE and sst.name in watch.status.message
+            assert sst.name in api.status(rpc.CompactionRequest(revision=90, physical=True)).message
+            assert api(rpc.RangeRequest(key=b"key")).kvs[0].value.startswith(b"<99>")
+            assert run(CTL, ["endpoint", "health", f"--endpoints={follower.address}"]) == 1
             assert sst.name in api.status(rpc.DefragmentRequest()).message
             assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
             assert sst.name in follower.logged("the member cannot continue")[0]["error"]
@@ -106,6 +114,19 @@ def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_pat
     assert fingerprint(damaged) == before
     server.start()
     assert hash_kv(server.address, token(server.address, "root", "r")) == expected
+
+
+def test_no_tool_takes_a_truncated_manifest_for_an_empty_store(server, tmp_path):
+    server.start()
+    fill(server.address)
+    server.stop()
+    (manifest,) = server.data_dir.rglob("MANIFEST-*")
+    manifest.write_bytes(manifest.read_bytes()[:-20])
+    before = fingerprint(server.data_dir)
+    for arguments in (["defrag"], ["snapshot", "restore", manifest.parent]):
+        done = tool(Kind.KVORUM, *arguments, "--data-dir", tmp_path / "new" if arguments[1:] else server.data_dir)
+        assert done.returncode == 1 and "MANIFEST" in done.stderr
+    assert fingerprint(server.data_dir) == before
 
 
 def test_metrics_of_compaction_and_authentication(server):

@@ -180,6 +180,8 @@ def failed_routes(server, original):
     failed = []
     with Api(server.address) as api:
         for name, read in routes(api, original.revision).items():
+            if name == "defragment":
+                assert server.is_ready() and server.ready_count() == 1 and api(rpc.StatusRequest()), "it survives reads"
             try:
                 is_right = read() == original.results[name]
             except ApiError as error:

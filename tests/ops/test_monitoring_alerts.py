@@ -53,13 +53,6 @@ CASES = (
         "c: no majority of the members answers",
     ),
     Case(
-        "KvorumStoreFailing",
-        {'kvorum_store_failing{job="etcd",cluster="c",instance="a"}': "0x4 1x4"},
-        *(4, 5),
-        {"job": "etcd", "cluster": "c", "instance": "a"},
-        "c: the store of a is corrupt or has I/O errors",
-    ),
-    Case(
         "KvorumNoLeader",
         {'etcd_server_has_leader{job="etcd",cluster="c",instance="a"}': "1x4 0x4"},
         *(5, 6),
@@ -83,6 +76,13 @@ CASES = (
         *(2, 4),
         {"cluster": "c", "alarm_type": "NOSPACE", "server_id": "8e9e"},
         "c: alarm NOSPACE of member 8e9e",
+    ),
+    Case(
+        "KvorumStoreFailing",
+        {'kvorum_store_failing{job="etcd",cluster="c",instance="a"}': "0x4 1x4"},
+        *(4, 5),
+        {"job": "etcd", "cluster": "c", "instance": "a"},
+        "c: the store of a is corrupt or has I/O errors",
     ),
     Case(
         "KvorumSpaceLow",  # b has no quota

@@ -17,7 +17,8 @@ READ_ERROR_S: Final = 10.0
 """An I/O error of a read fails the health checks for this long."""
 
 PROBE_S: Final = 3.0
-"""While RocksDB rejects writes, the disk is probed at this interval."""
+PROBE_BYTES_PER_S: Final = 32 << 20
+"""While RocksDB rejects writes, the disk is probed at this interval, or less often to stay below this rate."""
 
 RESUME_S: Final = 30.0
 """After ENOSPC, RocksDB gets this long from the return of free space to resume, before it is reopened."""
@@ -90,20 +91,20 @@ class StoreHealth:
 
     def _recover(self, now: float, delay_s: float) -> None:
         """Reopening drops the memtables, so it takes a new generation, which replays them from the WAL."""
-        needed_bytes = self._database.unflushed_bytes + RESERVE_BYTES
+        needed_bytes = self._database.unflushed_bytes + self._database.compaction_bytes + RESERVE_BYTES
         if self._disk_accepts_writes:
             self._disk_accepts_writes = False
             self._host.restart(f"the disk accepts writes again; reopening the store ({self._write_error})")
         elif self._host.free_bytes() < needed_bytes + RESERVE_BYTES:
             self._probe_at = now + delay_s
         elif now >= self._probe_at:
-            self._probe_at = now + delay_s
+            self._probe_at = now + max(delay_s, needed_bytes / PROBE_BYTES_PER_S)
             self._probe = self._host.run_aside("disk-probe", lambda: self._run_probe(needed_bytes))
 
     def _run_probe(self, size_bytes: int) -> None:
         try:
             self._host.probe_disk(size_bytes)
         except OSError as error:
-            self._logger.warn("the disk still rejects writes", error=str(error))
+            self._logger.warn("the disk still rejects writes", error=str(error), needed_bytes=size_bytes)
         else:
             self._disk_accepts_writes = True

@@ -48,6 +48,8 @@ A store names the least format that covers what it holds. So members of two rele
 take it back, until something is used that the older does not know.
 """
 
+_MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
+
 _BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 
 _CURSOR: Final = Struct(">QQQqQ")
@@ -360,6 +362,18 @@ class Database:
     def unflushed_bytes(self) -> int:
         """What memory alone holds: about what the next flush writes."""
         return self._property("rocksdb.cur-size-all-mem-tables")
+
+    @property
+    def compaction_bytes(self) -> int:
+        """An upper estimate of what the RocksDB compaction that is due writes before it frees anything."""
+        if not self._property("rocksdb.compaction-pending"):
+            return 0
+        return min(self.size_bytes, _MAX_COMPACTION_BYTES)
+
+    def unlisted_files(self) -> list[str]:
+        """Data files that the MANIFEST lacks, after a crash or its truncation. Opening for writing deletes them."""
+        listed = {Path(file["name"]).name for file in self._db.live_files()}
+        return sorted({file.name for file in Path(self._path).glob("[0-9]*.sst")} - listed)
 
     def _property(self, name: str) -> int:
         value = self._db.property_int_value(name)

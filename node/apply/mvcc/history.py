@@ -134,4 +134,9 @@ class _PreviousValues:
         version: bytes = seeker.key()
         if not version.startswith(prefix) or seeker.value():
             return None
-        return self._database.get(HISTORY + version[-MARK_BYTES:])
+        row = HISTORY + version[-MARK_BYTES:]
+        kv = self._database.get(row)
+        if kv is None:  # a compaction has overtaken this read; the seeker's view still has the row
+            seeker.seek(row)
+            kv = seeker.value() if seeker.valid() else None
+        return kv

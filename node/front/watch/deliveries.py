@@ -8,6 +8,7 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, Final
 
+from kvorum.errors import Code
 from kvorum.node.front.member import Member
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
@@ -185,6 +186,10 @@ class Deliveries:
                 self._on_caught_up(data, at, end, count, events, revision)
             elif item == WatchDelivery.BEHIND:
                 self._on_behind()
+            elif item == WatchDelivery.FAILED:
+                registration = self._registrations.get(int.from_bytes(data[at : at + 8], "little"))
+                if registration is not None:  # the client resumes all its watches, at another member if it has one
+                    registration.stream.end(Code.UNAVAILABLE, data[at + 8 : end].decode())
             else:
                 assert item == WatchDelivery.COMPACTED, f"watch delivered an item {item}"
                 handle = int.from_bytes(data[at:end], "little")

@@ -6,6 +6,7 @@ import pytest
 
 from kvorum import Client
 from loadtest.launcher import wait_until
+from loadtest.processes import alive
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_reference
@@ -132,6 +133,15 @@ def test_terminate_on_loss(server, setup, outcome):
         assert holder.ended() == 1
     assert "the lock was lost; terminating the program" in holder.errors
     assert f"signal: {outcome}" in holder.errors
+
+
+def test_terminate_on_loss_ends_the_program_s_children(server):
+    script = "sleep 60 & echo $ETCD_LOCK_KEY $!; wait"
+    with Running(server, "lock", "--terminate-on-loss", "group", "--", "sh", "-c", script, program=OURS) as holder:
+        key, pid = holder.wait_lines(1).split()
+        run(THEIRS, server, f"del {key}")
+        wait_until(lambda: not alive(int(pid)), "the program's child to exit")
+        assert holder.ended() == 1
 
 
 def test_terminate_on_loss_when_the_server_hangs(server):

@@ -1,0 +1,24 @@
+"""When a store that rejects writes is reopened."""
+
+import errno
+from unittest.mock import Mock
+
+from kvorum.node.apply.maintenance.store_health import StoreHealth
+from tests.node.apply.shell import Lines
+from tests.node.apply.test_process import run_at_once
+
+
+def test_it_is_not_reopened_until_the_failed_compaction_fits():
+    def probe_disk(size_bytes):
+        if size_bytes > quota_left:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    database = Mock(unflushed_bytes=1 << 20, compaction_bytes=200 << 20)
+    database.check_writable.side_effect = Exception("IO error: 000009.sst: Disk quota exceeded")
+    host = Mock(probe_disk=probe_disk, run_aside=run_at_once, free_bytes=lambda: 1 << 40)
+    health = StoreHealth(database, host, Lines().logger)
+    for now in range(70):
+        quota_left = (100 if now < 60 else 300) << 20
+        health.tick(now)
+        assert "000009.sst" in health.error and (now >= 60 or not host.restart.called)
+    assert host.restart.called
