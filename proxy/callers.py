@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import partial
 from typing import Final
 
@@ -15,6 +16,7 @@ from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, named_user, plain_t
 from kvorum.wire import grpc
 from kvorum.wire.calls import Fields
 from kvorum.wire.head import Head
+from kvorum.wire.reply_budget import connection_of
 from kvorum.wire.server_connection import ServerConnection
 
 PASSED_ON: Final = ("token", "authorization", "hasleader", "client-api-version")
@@ -52,6 +54,10 @@ class Caller:
     def plain(self) -> bool:
         """Whether the caller's calls need no look: `enter` would change nothing."""
         return self.namespace is None
+
+    def budget_client(self, connection: ServerConnection) -> Hashable:
+        """Whose share of the reply budget a call on this connection uses."""
+        return self.tenant or connection_of(connection) or connection
 
     def enter(self, path: str, message: bytes) -> tuple[bytes, Passage | None]:
         """A call of this caller's: (the request for the server, what its replies go through, or None).

@@ -9,13 +9,14 @@ from typing import Final
 
 from kvorum.client.upstream import PATIENCE_S
 from kvorum.client.way import Call, Way
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.namespaces.passage import Later, Passage, Retry
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream
 from kvorum.wire.head import Head
+from kvorum.wire.reply_budget import STREAM_BYTES, ReplyBudget
 from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHandler
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
@@ -89,7 +90,9 @@ class Relays:
     place in the queue is given up.
     """
 
-    def __init__(self, upstream: Way, callers: Callers) -> None:
+    def __init__(self, upstream: Way, callers: Callers, budget: ReplyBudget | None = None) -> None:
+        """RangeStream calls wait for `budget`."""
+        self.budget = budget
         self.upstream = upstream
         self.callers = callers
         self.open: set[Relay] = set()
@@ -120,6 +123,7 @@ class Relay:
         self.stream = stream
         self.path = path
         self._relays = relays
+        self._budget = relays.budget if path == RANGE_STREAM else None
         self._head = head
         self._caller: Caller | None = None
         self._loop = asyncio.get_running_loop()
@@ -148,7 +152,29 @@ class Relay:
         else:
             if self._caller.tenant is not None:
                 self._caller.tenant.streams[self] = self.end
+            connection = self.stream.connection
+            if self._budget is None:
+                self._ask()
+            elif not self._budget.wait(self._caller.budget_client(connection), connection, self._start):
+                self.end(REQUEST_TOO_MANY_REQUESTS)
+
+    def _start(self) -> bool:
+        """A stream lasts as long as its client likes, so it reserves bytes instead of holding a slot."""
+        assert self._caller is not None
+        if self._cancelled:
+            return False
+        if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
+            self.end(error.status)
+        else:
+            self._count()
             self._ask()
+        return False
+
+    def _count(self) -> None:
+        if self._budget is not None:
+            assert self._caller is not None
+            connection = self.stream.connection
+            self._budget.count(self._caller.budget_client(connection), connection, self.stream.id, STREAM_BYTES)
 
     def _enter_again(self, message: bytes, status: Status | None) -> None:
         if status is not None:
@@ -176,6 +202,7 @@ class Relay:
                 self.end(error.status)
                 return
         self.stream.send(message)
+        self._count()
         if not self.stream.writable and self._call is not None:
             self._call.pause_reading()
 

@@ -2,32 +2,38 @@
 
 A read is forwarded immediately. If its reply turns out large while the budget is exhausted, the proxy drops the reply
 and repeats the read in its client's turn. Such requests are remembered, and next time wait before they are sent.
+A tenant's Txn or DeleteRange that may return many keys always waits first: its reply arrives whole, and a write cannot
+be repeated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from functools import partial
 from typing import ClassVar, Final
 
 from kvorum import errors
 from kvorum.client.way import Call
 from kvorum.errors import ApiError, Code
-from kvorum.methods import TXN
-from kvorum.pb.rpc_pb2 import TxnRequest
+from kvorum.methods import DELETE_RANGE, TXN
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.namespaces.passage import Later, Passage
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
-from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, connection_of, is_gone
+from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, is_gone
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
 MAX_REMEMBERED: Final = 1024
 
+MANY_KEYS: Final = 8
+"""A call that returns fewer is sent immediately. The transaction of a lock returns two."""
+
 
 class LargeReads:
-    """What the reads of one worker share. Also serves Txn, which may be a read."""
+    """What the reads of one worker share. Also serves Txn and DeleteRange, which may return keys."""
 
     def __init__(self, call: Call, callers: Callers, budget: ReplyBudget) -> None:
         self.call = call
@@ -37,23 +43,29 @@ class LargeReads:
         self._resolve = callers.resolve_or_wait
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The handler, by path."""
-        return {TXN: self._txn}
+        """The handlers, by path."""
+        return {kind.path: partial(self._handle, kind) for kind in (_Txn, _DeleteRange)}
 
     def streams(self) -> dict[str, StreamOpen]:
-        """Streams have flow control instead."""
+        """RangeStream is a `Relay`."""
         return {}
 
-    def _txn(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+    def _handle(
+        self, kind: type[_Txn | _DeleteRange], connection: ServerConnection, stream_id: int, head: Head, message: bytes
+    ) -> None:
         try:
             caller = self._resolve(connection, head)
-            request, passage = (message, None) if caller.plain else caller.enter(TXN, message)
+            request, passage = (message, None) if caller.plain else caller.enter(kind.path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
         except Later as later:
-            later.join(calls.again(self._txn, connection, stream_id, head, message), len(message))
+            later.join(calls.again(partial(self._handle, kind), connection, stream_id, head, message), len(message))
         else:
-            _Txn(self, connection, stream_id, head, caller, request, passage).send()
+            call = kind(self, connection, stream_id, head, caller, request, passage)
+            if passage is not None and caller.tenant is not None and call.may_return_many_keys():
+                call.defer()
+            else:
+                call.send()
 
 
 class BudgetedCall:
@@ -84,7 +96,7 @@ class BudgetedCall:
         """Forwards the request, now or in the client's turn."""
         reads = self._reads
         if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
-            self._defer()
+            self.defer()
         else:
             reads.call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
@@ -94,11 +106,15 @@ class BudgetedCall:
             return
         if not code:
             self._remember(len(reply))
-        if self._has_slot or self._reads.budget.has_capacity(self._client) or not self._is_idempotent():
+        if (
+            self._has_slot
+            or self._reads.budget.has_capacity(self._client, self._connection, len(reply))
+            or not self._is_idempotent()
+        ):
             self._respond(code, text, reply)
             self._count_reply()
         else:
-            self._defer()
+            self.defer()
 
     def _is_idempotent(self) -> bool:
         return True
@@ -110,7 +126,7 @@ class BudgetedCall:
 
     @property
     def _client(self) -> Hashable:
-        return self._caller.tenant or connection_of(self._connection) or self._connection
+        return self._caller.budget_client(self._connection)
 
     def _remember(self, size_bytes: int) -> None:
         known = self._reads.known_large
@@ -121,13 +137,17 @@ class BudgetedCall:
             known.clear()
         known.add(hash(self._request))
 
-    def _defer(self) -> None:
-        if not self._reads.budget.wait(self._client, self._start):
+    def defer(self) -> None:
+        """Forwards the request in the client's turn."""
+        if not self._reads.budget.wait(self._client, self._connection, self._start):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
     def _start(self) -> bool:
         if is_gone(self._connection, self._stream_id):
             self._respond(Code.CANCELLED, CANCELLED_TEXT, b"")
+            return False
+        if self._caller.tenant is not None and (error := self._caller.tenant.read_rate_error(self.path)):
+            self._respond(*error.status, b"")
             return False
         self._has_slot = True
         self.send()
@@ -144,6 +164,45 @@ class BudgetedCall:
 class _Txn(BudgetedCall):
     path = TXN
 
+    def may_return_many_keys(self) -> bool:
+        return _keys_of_txn(TxnRequest.FromString(self._request)) >= MANY_KEYS
+
     def _is_idempotent(self) -> bool:
         request = TxnRequest.FromString(self._request)
         return all(operation.HasField("request_range") for operation in (*request.success, *request.failure))
+
+
+class _DeleteRange(BudgetedCall):
+    path = DELETE_RANGE
+
+    def may_return_many_keys(self) -> bool:
+        return _keys_of_delete(DeleteRangeRequest.FromString(self._request)) >= MANY_KEYS
+
+    def _is_idempotent(self) -> bool:
+        return False
+
+
+def _keys_of_txn(request: TxnRequest) -> int:
+    """How many keys the reply may hold; an unlimited range counts as MANY_KEYS."""
+    return max(sum(map(_keys_of_operation, request.success)), sum(map(_keys_of_operation, request.failure)))
+
+
+def _keys_of_delete(request: DeleteRangeRequest) -> int:
+    if not request.prev_kv:
+        return 0
+    return MANY_KEYS if request.range_end else 1
+
+
+def _keys_of_operation(operation: RequestOp) -> int:
+    match operation.WhichOneof("request"):
+        case "request_put":
+            return int(operation.request_put.prev_kv)
+        case "request_range" if not (read := operation.request_range).count_only:
+            if not read.range_end:
+                return 1
+            return read.limit if read.limit > 0 else MANY_KEYS
+        case "request_delete_range":
+            return _keys_of_delete(operation.request_delete_range)
+        case "request_txn":
+            return _keys_of_txn(operation.request_txn)
+    return 0

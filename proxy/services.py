@@ -119,9 +119,10 @@ class Services:
         way = LearningUpstream(self.leasing or upstream, learner)
 
         # A later service takes the methods it has from those before it.
-        self.relays = Relays(way, self.callers)
+        budget = ReplyBudget(loop.call_later, loop.time)
+        self.relays = Relays(way, self.callers, budget)
         owned = self.leasing.read if self.leasing is not None else None
-        large_reads = LargeReads(way.call, self.callers, ReplyBudget(loop.call_later, loop.time))
+        large_reads = LargeReads(way.call, self.callers, budget)
         reads = CachedReads(large_reads, self.callers, learner, ordered=config.serializable_ordering, owned=owned)
         self.keep_alives = KeepAliveService(
             way, self.callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later

@@ -24,6 +24,21 @@ BUDGET_BYTES: Final = 4 * CLIENT_BYTES
 """Unsent bytes at which the reads of one client wait, and those of all. A client counts with at most `CLIENT_BYTES`,
 so that one huge reply to a slow client does not hold up the others."""
 
+MODERATE_BYTES: Final = 2 * MIB
+"""A connection with nothing unsent always gets a reply of this size."""
+
+SLOW_S: Final = 1.0
+CEILING_FACTOR: Final = 8
+"""Replies that are unsent for so long have slow readers. They delay a connection with nothing unsent only at this
+multiple of the budget."""
+
+STREAM_BYTES: Final = 8 * MIB
+"""Reserved for an open stream, whose next messages are buffered upstream."""
+
+UPSTREAM_WEIGHT: Final = 3
+"""Reserved bytes count so many more times against the ceiling: the upstream connection, which all clients share,
+refuses calls at 64 MiB."""
+
 STALL_S: Final = 3.0
 STALL_BYTES: Final = 256 * KIB
 """A connection that reads less in this time loses its replies if others wait for the memory."""
@@ -35,7 +50,7 @@ POLL_S: Final = 0.005
 """Queues are polled while reads wait, so that the write path needs no callbacks."""
 
 Start = Callable[[], bool]
-"""Executes a read, which then holds a slot until `release`. False: its caller has gone."""
+"""Executes a read, which then holds a slot until `release`. False: it needs none, or its caller has gone."""
 
 
 def connection_of(sink: Any) -> ServerConnection | None:
@@ -53,90 +68,124 @@ class _Unsent:
     """The queued replies of one client on one connection."""
 
     def __init__(self, now: float) -> None:
-        self.calls: list[Stream] = []
-        self.progress_at = now
+        self.calls: dict[Stream, int] = {}
+        """With the bytes reserved for each."""
+        self.added_at = self.progress_at = now
         self.progress_bytes = 0
         """What would be queued if nothing had been read since `progress_at`."""
 
     def measure(self, now: float) -> int:
-        self.calls = [call for call in self.calls if call.queued_bytes]
+        self.calls = {call: reserved for call, reserved in self.calls.items() if not call.local_closed}
         size_bytes = sum(call.queued_bytes for call in self.calls)
-        if self.progress_bytes - size_bytes >= STALL_BYTES:
+        if not size_bytes or self.progress_bytes - size_bytes >= STALL_BYTES:
             self.progress_at, self.progress_bytes = now, size_bytes
-        return size_bytes
+        return size_bytes + sum(self.calls.values())
+
+
+class _Load:
+    """Unsent bytes by client, measured against a multiple of the budget."""
+
+    def __init__(self, sizes: Counter[Hashable], factor: int = 1) -> None:
+        self._sizes = sizes
+        self._client_bytes = factor * CLIENT_BYTES
+        self.is_full = sum(min(size, self._client_bytes) for size in sizes.values()) >= factor * BUDGET_BYTES
+
+    def fits(self, client: Hashable) -> bool:
+        return not self.is_full and self._sizes[client] < self._client_bytes
 
 
 class ReplyBudget:
-    """A client is the unit of fairness: a connection, or a tenant. Waiting clients are served round-robin."""
+    """A client is the unit of fairness: a connection, or a tenant. Waiting clients are served round-robin, and so
+    are the connections of each."""
 
     def __init__(self, call_later: CallLater, now: Callable[[], float]) -> None:
         self._call_later = call_later
         self._now = now
         self._building: set[Hashable] = set()
-        self._waiting: dict[Hashable, deque[Start]] = {}
+        self._waiting: dict[Hashable, dict[ServerConnection | None, deque[Start]]] = {}
         self._unsent: dict[tuple[Hashable, ServerConnection], _Unsent] = {}
-        self._client_bytes: Counter[Hashable] = Counter()
-        self._is_full = False
+        self._all = self._recent = self._ceiling = _Load(Counter())
         self._is_polling = False
 
-    def has_capacity(self, client: Hashable) -> bool:
+    def has_capacity(self, client: Hashable, sink: Any, size_bytes: int) -> bool:
         """Whether a reply that is already built may be sent."""
         self._admit()
-        return self._fits(client)
+        connection = connection_of(sink)
+        is_exempt = size_bytes <= MODERATE_BYTES and (client, connection) not in self._unsent
+        return is_exempt or self._fits(client, connection)
 
-    def acquire(self, client: Hashable) -> bool:
+    def acquire(self, client: Hashable, sink: Any) -> bool:
         """Takes a slot if one is free now."""
-        if not self.has_capacity(client) or client in self._building or len(self._building) >= SLOTS:
+        self._admit()
+        if not self._fits(client, connection_of(sink)) or client in self._building or len(self._building) >= SLOTS:
             return False
         self._building.add(client)
         return True
 
-    def wait(self, client: Hashable, start: Start) -> bool:
+    def wait(self, client: Hashable, sink: Any, start: Start) -> bool:
         """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait."""
-        waiting = self._waiting.setdefault(client, deque())
-        if len(waiting) >= MAX_WAITING:
+        waiting = self._waiting.setdefault(client, {})
+        if sum(map(len, waiting.values())) >= MAX_WAITING:
             return False
-        waiting.append(start)
+        waiting.setdefault(connection_of(sink), deque()).append(start)
         self._admit()
         return True
 
-    def count(self, client: Hashable, sink: Any, stream_id: int) -> None:
-        """A reply has been written to the sink: it counts until it has left."""
+    def count(self, client: Hashable, sink: Any, stream_id: int, reserved_bytes: int = 0) -> None:
+        """A reply has been written to the sink: it counts until it has left. A stream counts from its start, with
+        `reserved_bytes` on top, and reports each message."""
         connection = connection_of(sink)
         if connection is not None and (call := connection.streams.get(stream_id)) is not None:
             unsent = self._unsent.setdefault((client, connection), _Unsent(self._now()))
-            unsent.calls.append(call)
+            if call not in unsent.calls:
+                unsent.calls[call] = reserved_bytes
+                unsent.added_at = self._now()
             unsent.progress_bytes += call.queued_bytes
 
     def release(self, client: Hashable) -> None:
         """Frees the client's slot. Call `count` first."""
         self._building.remove(client)
-        if client in self._waiting:
-            self._waiting[client] = self._waiting.pop(client)
+        _move_to_end(self._waiting, client)
         self._admit()
 
-    def _fits(self, client: Hashable) -> bool:
-        return not self._is_full and self._client_bytes[client] < CLIENT_BYTES
+    def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
+        if (client, connection) in self._unsent:
+            return self._all.fits(client)
+        return self._recent.fits(client) and self._ceiling.fits(client)
 
     def _measure(self) -> None:
         now = self._now()
-        self._client_bytes.clear()
+        sizes: Counter[Hashable] = Counter()
+        recent: Counter[Hashable] = Counter()
+        weighted: Counter[Hashable] = Counter()
         for key, unsent in list(self._unsent.items()):
             if size_bytes := unsent.measure(now):
-                self._client_bytes[key[0]] += size_bytes
+                sizes[key[0]] += size_bytes
+                weighted[key[0]] += size_bytes + UPSTREAM_WEIGHT * sum(unsent.calls.values())
+                if now - unsent.added_at < SLOW_S:
+                    recent[key[0]] += size_bytes
             else:
                 del self._unsent[key]
-        self._is_full = sum(min(size, CLIENT_BYTES) for size in self._client_bytes.values()) >= BUDGET_BYTES
+        self._all, self._recent, self._ceiling = _Load(sizes), _Load(recent), _Load(weighted, CEILING_FACTOR)
+
+    def _take_next(self) -> tuple[Hashable, Start] | None:
+        self._measure()
+        if len(self._building) >= SLOTS:
+            return None
+        for client, waiting in self._waiting.items():
+            if client in self._building:
+                continue
+            for connection, starts in waiting.items():
+                if self._fits(client, connection):
+                    start = starts.popleft()
+                    _move_to_end(waiting, connection)
+                    _move_to_end(self._waiting, client)
+                    return client, start
+        return None
 
     def _admit(self) -> None:
-        self._measure()
-        while not self._is_full and len(self._building) < SLOTS:
-            client = next((one for one in self._waiting if one not in self._building and self._fits(one)), None)
-            if client is None:
-                break
-            start = self._waiting[client].popleft()
-            if not self._waiting[client]:
-                del self._waiting[client]
+        while (admitted := self._take_next()) is not None:
+            client, start = admitted
             self._building.add(client)
             if not start():
                 self._building.remove(client)
@@ -150,11 +199,17 @@ class ReplyBudget:
         stalled_before = self._now() - STALL_S
         for (client, connection), unsent in self._unsent.items():
             if unsent.progress_at < stalled_before and self._holds_up_others(client, connection):
-                for call in unsent.calls:
+                for call in [one for one in unsent.calls if one.queued_bytes]:
                     connection.drop_reply(call)
                 return  # that may have freed enough
 
     def _holds_up_others(self, client: Hashable, connection: ServerConnection) -> bool:
-        if self._is_full and any(one is not connection for one in self._waiting):
+        if self._all.is_full and any(one is not connection for one in self._waiting):
             return True
-        return client is not connection and client in self._waiting and not self._fits(client)
+        return client is not connection and client in self._waiting and not self._all.fits(client)
+
+
+def _move_to_end(queues: dict[Any, Any], key: Hashable) -> None:
+    """An empty queue is removed."""
+    if queue := queues.pop(key, None):
+        queues[key] = queue

@@ -134,7 +134,7 @@ class LongReads:
         """The answer to a transaction that only reads; None: it comes later."""
         store = self._machine.store
         txn = TxnRead(store.keyspace, ask.body, store.header())
-        while txn.rows <= SLICE_ROWS and txn.expected_bytes <= WHOLE_BYTES:
+        while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= WHOLE_BYTES:
             if (reply := txn.step(SLICE_ROWS)) is not None:
                 return reply
         self._later(ask, lambda: TxnRead(store.keyspace, ask.body, store.header()))

@@ -24,13 +24,14 @@ from kvorum.node.apply.lease_reads import LeaseReads
 from kvorum.node.apply.long_reads import Ask, LongReads
 from kvorum.node.apply.machine import Machine
 from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.mvcc.reading import WHOLE_BYTES
 from kvorum.node.apply.mvcc.store import lone_key
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.read_index import RANGE, ReadIndex, Waiting, split
 from kvorum.node.apply.times import Read, Times
 from kvorum.node.check import check_range
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
-from kvorum.node.links.requests import OWN, READ, REPLY, Op, is_user, pack_read
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, OWN, READ, REPLY, Op, is_user, pack_read
 from kvorum.node.slow_lines import LINES_PER_S
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
@@ -43,6 +44,9 @@ from kvorum.pb.rpc_pb2 import (
 
 TURN_S: Final = 0.004
 """The reads of one front in one turn take about this; what is left waits for the next turn."""
+
+TURN_BYTES: Final = WHOLE_BYTES
+"""Their turn also ends at this size of replies."""
 
 LOOK: Final = 15
 """The clock is looked at before every 16th range: for each it would add 5 % to a get."""
@@ -91,6 +95,7 @@ class Reads(LongReads):
         self.leases = LeaseReads(machine, outbox, figures, now, leadership, self.read_index, request_timeout_s)
         self._parked: dict[int, deque[Parked]] = {}  # by front
         self._forwards: deque[tuple[bytes, Parked]] = deque()
+        self._turn_bytes = 0
         users = machine.users
         self._handlers: dict[int, Callable[[bytes], bytes]] = {
             Op.LEASE_LEASES: lambda _body: self.leases.leases(),
@@ -185,7 +190,7 @@ class Reads(LongReads):
         for front, parked in self._parked.items():
             if not parked or not self._outbox.open(front):
                 continue
-            until = self._now() + TURN_S
+            until = self._begin_turn()
             while parked:
                 frame = parked.popleft()
                 at = self._answer(front, frame, until)
@@ -197,8 +202,13 @@ class Reads(LongReads):
             more = self._answer_forwards() or more
         return more
 
+    def _begin_turn(self) -> float:
+        """Returns when it ends."""
+        self._turn_bytes = 0
+        return self._now() + TURN_S
+
     def _answer_forwards(self) -> bool:
-        until = self._now() + TURN_S
+        until = self._begin_turn()
         while self._forwards:
             reader, frame = self._forwards.popleft()
             at = self._answer(reader, frame, until)
@@ -229,7 +239,8 @@ class Reads(LongReads):
         known_asks = None
         guard = self._machine.guard
         get = self._machine.store.get
-        while at < end:
+        turn_bytes = self._turn_bytes
+        while at < end and turn_bytes < TURN_BYTES:
             if not ranges & LOOK and at != begun_at and now() >= until:
                 break
             length, op, flags, user_bytes, sequence = unpack(data, at)
@@ -282,7 +293,14 @@ class Reads(LongReads):
                 message = f"grpc: error unmarshalling request: {error}".encode()
                 replies.append(pack_reply(sequence, len(message), Code.INTERNAL) + message)
             else:
-                replies.append(pack_reply(sequence, len(reply), 0) + reply)
+                size_bytes = len(reply)
+                turn_bytes += size_bytes
+                if size_bytes > WHOLE_BYTES and flags & DEFERRABLE:  # larger than its first rows suggested
+                    self._outbox.fail(front, sequence, DEFERRED, "")
+                    later += 1
+                else:
+                    replies.append(pack_reply(sequence, size_bytes, 0) + reply)
+        self._turn_bytes = turn_bytes
         self._figures.ranges += ranges
         txns += failed.get(Op.TXN_READ, 0)
         answered = ranges - later + txns

@@ -37,6 +37,11 @@ class TxnRead(Reading):
         """See Reading."""
         return self._done_bytes + (self._reads[0].expected_bytes if self._reads else 0)
 
+    @property
+    def scanned_bytes(self) -> int:
+        """As `expected_bytes`, with what the current range reads but does not return."""
+        return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
+
     def step(self, rows: int) -> bytes | None:
         """As `Reading.step`: some of one range."""
         pieces = self.pieces(rows)

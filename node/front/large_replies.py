@@ -36,7 +36,7 @@ class LargeReplies:
         is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
         if not is_deferrable:
             sink.reply(token, reply)
-        elif self._budget.has_capacity(_client(sink)):
+        elif self._budget.has_capacity(_client(sink), sink, len(reply)):
             sink.reply(token, reply)
             self._budget.count(_client(sink), sink, token)
         else:
@@ -45,7 +45,7 @@ class LargeReplies:
     def defer(self, sequence: int, call: Call) -> None:
         """The read is executed again when the budget allows it."""
         self._deferred[sequence] = call
-        if not self._budget.wait(_client(call[0]), partial(self._start, sequence)):
+        if not self._budget.wait(_client(call[0]), call[0], partial(self._start, sequence)):
             del self._deferred[sequence]
             call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
 

@@ -193,7 +193,7 @@ class _Range(BudgetedCall):
     def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
         """See PIECEWISE_BYTES."""
         self._remember(size_bytes)
-        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client)
+        self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
         self._pieces = ReplyPieces(self._passage)
         return self._consume
 
@@ -210,7 +210,7 @@ class _Range(BudgetedCall):
         if self._pieces is not None:
             pieces, self._pieces = self._pieces, None
             if not self._has_slot:
-                self._defer()
+                self.defer()
                 return
             if not code and not reply:  # else it failed, or was retried at another member and came whole
                 self._on_pieces(pieces)

@@ -172,13 +172,19 @@ class Tenant:
         requests: list[Any] = []
         sent, strip = outwards(namespace, message, requests.append)
         if strip is not None:
-            if self.read.is_exceeded and path in READS:
-                raise self._over("read_bytes_per_second", self.read.limit)
+            if error := self.read_rate_error(path):
+                raise error
             strip = partial(_metered, self.read, strip)
         if path in _GROWTH and (growth := self._admit_write(path, requests[0], len(message))) is not None:
             assert self.usage is not None
             return sent, CountedPassage(namespace, strip, self.usage, growth, self._now)
         return sent, None if strip is None else Passage(namespace, strip)
+
+    def read_rate_error(self, path: str) -> ApiError | None:
+        """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
+        if self.read.is_exceeded and path in READS:
+            return self._over("read_bytes_per_second", self.read.limit)
+        return None
 
     def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
         """Charges a write to the limits, or raises as `enter`. Returns its growth where storage is limited."""

@@ -26,7 +26,6 @@ _NONE: Final = RangeRequest.SortOrder.NONE
 _DESCEND: Final = RangeRequest.SortOrder.DESCEND
 
 _CHUNK_ROWS: Final = 100
-_FEW_ROWS: Final = 16  # taken at once whatever their size is: to look at the first costs 0.7 us
 _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to so many rows each is looked up alone, for the cache; above, one scan is cheaper (5 us, then 0.2 us a row).
 _LOOK_UPS: Final = 2
@@ -67,6 +66,7 @@ class RangeRead(Reading):
         "_kept",
         "_limit",
         "_loose_bytes",
+        "_output_bytes",
         "_output_rows",
         "_parts",
         "_past",
@@ -96,7 +96,7 @@ class RangeRead(Reading):
         self._loose_bytes = 0  # of the parts, at least
         self._joined: list[bytes] = []
         self._kept = self._read_rows = self._read_bytes = 0
-        self._output_rows = 0
+        self._output_rows = self._output_bytes = 0
         self._past: PastScan | None = None
         self._source: Iterator[bytes] = iter(())
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
@@ -118,7 +118,7 @@ class RangeRead(Reading):
             self._open_past(keyspace, start, end)
         else:
             self._open_current(keyspace, start, end)
-        self._chunk_rows = _CHUNK_ROWS if self.rows <= _FEW_ROWS else 0
+        self._chunk_rows = _CHUNK_ROWS if self.rows <= 1 else 0
 
     def _open_current(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
         current = keyspace.current
@@ -170,7 +170,15 @@ class RangeRead(Reading):
 
     @property
     def expected_bytes(self) -> int:
-        """See Reading. A scan of the history counts as large: its size is known only when most of the work is done."""
+        """See Reading: the size of the reply, but a sort holds all that it reads."""
+        if self._past is not None or self._sort_key is not None:
+            return self.scanned_bytes
+        rows = min(self._limit, self._output_rows * self.rows // (self._read_rows or 1))
+        return self._output_bytes * rows // (self._output_rows or 1)
+
+    @property
+    def scanned_bytes(self) -> int:
+        """An estimate of all that is read. A scan of the history counts as large: its size is known only at its end."""
         if self._past is not None:
             return ALL_ROWS
         return self._read_bytes * self.rows // (self._read_rows or 1)
@@ -203,7 +211,7 @@ class RangeRead(Reading):
     def _read(self, rows: int) -> bool:
         """Read a slice, filter it, and emit it or keep it for the sort; True when all that is wanted is read."""
         slice_bytes = 0
-        while rows > 0 and (slice_bytes < _PIECE_BYTES or self.expected_bytes <= WHOLE_BYTES):
+        while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= WHOLE_BYTES):
             kvs: list[bytes] = []
             if not self._chunk_rows:  # a hundred rows may be 150 MiB: the others are taken to be as large as the first
                 kvs += islice(self._source, 1)
@@ -275,6 +283,9 @@ class RangeRead(Reading):
         if self._request.keys_only:
             keep_lease = self._keep_lease
             kvs = [strip_value(kv, keep_lease=keep_lease) for kv in kvs]
+        if self._filter or self._request.keys_only:
+            size_bytes = sum(map(len, kvs))
+        self._output_bytes += size_bytes
         parts = self._parts
         for kv in kvs:
             size = len(kv)

@@ -15,7 +15,7 @@ class Reading(ABC):
 
     @property
     def expected_bytes(self) -> int:
-        """An estimate of the data that the read handles in all, from the slices so far."""
+        """An estimate of the memory that the read needs, from the slices so far."""
         return 0
 
     @abstractmethod

@@ -17,6 +17,8 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 
 _FIRST_ROWS: Final = 10
+_MESSAGE_BYTES: Final = 4 << 20
+"""A message ends early at about this size: every open stream buffers a few."""
 
 
 class RangeStream:
@@ -33,6 +35,7 @@ class RangeStream:
     __slots__ = (
         "_at",
         "_chunk",
+        "_chunk_bytes",
         "_chunk_rows",
         "_count",
         "_end",
@@ -66,6 +69,7 @@ class RangeStream:
         # A negative limit sends everything in one message (RS9).
         self._chunk_rows = ALL_ROWS if request.limit < 0 else _FIRST_ROWS
         self._chunk: list[bytes] = []
+        self._chunk_bytes = 0
         self._past: PastScan | None = None
         self._source: Iterator[bytes] | None = None
         self._sort_key = None if request.sort_target == RangeRequest.KEY else SORT_KEYS[request.sort_target]
@@ -83,9 +87,22 @@ class RangeStream:
                 return None
         source = self._sorted or self._source
         assert source is not None
-        wanted = min(self._chunk_rows, self._left) - len(self._chunk)
-        self._chunk += islice(source, min(wanted, rows))
-        if wanted > rows:
+        wanted = min(self._chunk_rows, self._left)
+        keys_only = self._request.keys_only
+        keep_lease = self._request.sort_target == RangeRequest.VALUE
+        slice_bytes = 0
+        for stored in islice(source, min(wanted - len(self._chunk), rows)):
+            kv = strip_value(stored, keep_lease=keep_lease) if keys_only else stored
+            self._chunk.append(kv)
+            self._chunk_bytes += len(kv)
+            if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and self._chunk_rows < ALL_ROWS:
+                self._chunk_rows = len(self._chunk)
+                return self._message()
+            slice_bytes += len(stored)
+            if slice_bytes > _MESSAGE_BYTES:
+                break
+        if len(self._chunk) < wanted:
+            assert slice_bytes, "the range has fewer rows than were counted"
             return None
         return self._message()
 
@@ -114,6 +131,8 @@ class RangeStream:
         """Let go of the view of the database."""
         self._source = None
         self._past = None
+        if self._chunk:
+            self._start = key_of(self._chunk[-1]) + b"\0"
 
     def _open(self, rows: int) -> bool:
         keyspace = self._keyspace
@@ -151,12 +170,10 @@ class RangeStream:
     def _message(self) -> bytes:
         chunk = self._chunk
         self._chunk = []
+        self._chunk_bytes = 0
         self._left -= len(chunk)
         if chunk:
             self._start = key_of(chunk[-1]) + b"\0"
-        if self._request.keys_only:
-            keep_lease = self._request.sort_target == RangeRequest.VALUE
-            chunk = [strip_value(kv, keep_lease=keep_lease) for kv in chunk]
         body = repeated(b"\x12", chunk)
         if self._chunk_rows < ALL_ROWS:
             if len(body) < self._max_request_bytes // 2:

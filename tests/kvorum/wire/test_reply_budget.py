@@ -6,7 +6,19 @@ import pytest
 
 from kvorum.wire import frames
 from kvorum.wire.limits import MIB, ServerLimits
-from kvorum.wire.reply_budget import BUDGET_BYTES, CLIENT_BYTES, MAX_WAITING, POLL_S, SLOTS, STALL_S, ReplyBudget
+from kvorum.wire.reply_budget import (
+    BUDGET_BYTES,
+    CEILING_FACTOR,
+    CLIENT_BYTES,
+    MAX_WAITING,
+    MODERATE_BYTES,
+    POLL_S,
+    SLOTS,
+    SLOW_S,
+    STALL_S,
+    STREAM_BYTES,
+    ReplyBudget,
+)
 from tests.fakes import Clock
 from tests.kvorum.wire.peer import ServerPeer, request_fields, reset
 from tests.kvorum.wire.serving import Echo
@@ -34,20 +46,22 @@ class World:
         self.budget = ReplyBudget(self.clock.call_later, self.clock.time)
         self.started: list[Hashable] = []
 
-    def request(self, client: Hashable) -> bool:
+    def request(self, client: Hashable, sink: object = None) -> bool:
         def start() -> bool:
             self.started.append(client)
             return True
 
-        return self.budget.wait(client, start)
+        return self.budget.wait(client, sink or client, start)
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
         self.budget.count(tenant or peer.core, peer.core, 1)
         return peer
 
-    def fill(self) -> list[ServerPeer]:
-        return [self.unread() for _ in range(BUDGET_BYTES // CLIENT_BYTES)]
+    def fill(self, factor: int = CEILING_FACTOR) -> list[ServerPeer]:
+        return [
+            self.unread() for _ in range(max(BUDGET_BYTES // CLIENT_BYTES, factor * BUDGET_BYTES // len(REPLY) + 1))
+        ]
 
 
 @pytest.fixture
@@ -65,9 +79,9 @@ def test_clients_take_turns(world: World) -> None:
 
 
 def test_a_read_whose_caller_has_gone_takes_no_slot(world: World) -> None:
-    world.budget.wait("a", lambda: False)
-    assert world.budget.acquire("a")
-    assert not world.budget.acquire("a")
+    world.budget.wait("a", None, lambda: False)
+    assert world.budget.acquire("a", None)
+    assert not world.budget.acquire("a", None)
 
 
 def test_the_waiting_reads_of_a_client_are_bounded(world: World) -> None:
@@ -104,7 +118,7 @@ def test_slow_clients_keep_their_replies(world: World) -> None:
     for _ in range(4):
         world.clock.advance(STALL_S / 2)
         for peer in peers:
-            read(peer, MIB)
+            read(peer, MIB // 2)
     assert not world.started
     peers[0].core.lost("gone")
     world.clock.advance(POLL_S)
@@ -134,3 +148,30 @@ def test_streams_get_a_bounded_share_of_a_socket_that_a_reply_fills() -> None:
     assert peer.core.streams[3].writable
     peer.core.streams[3].send(bytes(peer.core.limits.high_water_bytes))
     assert not peer.core.streams[5].writable
+
+
+@pytest.mark.parametrize("tenant", [None, "tenant"])
+def test_slow_readers_do_not_block_a_connection_with_nothing_unsent(world: World, tenant: str | None) -> None:
+    slow, *_ = [world.unread(tenant)] if tenant else world.fill(1)
+    idle = ServerPeer().core
+    assert world.budget.has_capacity(tenant or idle, idle, MODERATE_BYTES)
+    assert not world.budget.has_capacity(tenant or slow.core, slow.core, MODERATE_BYTES)
+    world.request(tenant or slow.core, slow.core)
+    world.request(tenant or idle, idle)
+    assert not world.started
+    world.clock.advance(SLOW_S + 2 * POLL_S)
+    world.budget.release(tenant or idle)
+    assert world.started == [tenant or idle]
+
+
+def test_open_streams_count_until_they_end_and_are_not_stalled_without_data(world: World) -> None:
+    peer = ServerPeer(streams={"/t.S/Stream": Echo}).started()
+    for stream_id in range(1, 2 * CLIENT_BYTES // STREAM_BYTES, 2):
+        peer.feed(peer.headers(stream_id, request_fields("/t.S/Stream")))
+        world.budget.count("tenant", peer.core, stream_id, STREAM_BYTES)
+    world.request("tenant", peer.core)
+    world.clock.advance(2 * STALL_S)
+    assert not world.started
+    peer.core.streams[1].end(0, "")
+    world.clock.advance(POLL_S)
+    assert world.started == ["tenant"]

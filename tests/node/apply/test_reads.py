@@ -20,6 +20,7 @@ from kvorum.node.apply.times import Times
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack, unpack
 from kvorum.node.links.requests import (
     DEFERRABLE,
+    DEFERRED,
     FIRST_READ_SEQUENCE,
     MORE,
     PIECE,
@@ -559,3 +560,50 @@ def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(
         replies = under_test.ask((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, goes_on)))
         assert [reply[:2] for reply in replies] == [(0, 0), (9, code)]
     assert under_test.reads.long_reads == 0
+
+
+@pytest.fixture
+def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
+    """A small value at "j", and 20 of 512 KiB after it."""
+    under_test.machine.store.put(PutRequest(key=b"j").SerializeToString())
+    under_test.fill(20, WHOLE_BYTES // 4)
+    return under_test
+
+
+def test_a_range_is_deferred_by_the_size_of_its_reply(large_values: ReadsUnderTest) -> None:
+    for request, code in (
+        (RangeRequest(key=b"k", range_end=b"l", limit=16), DEFERRED),
+        (RangeRequest(key=b"j", range_end=b"l"), DEFERRED),
+        (RangeRequest(key=b"k", range_end=b"l", keys_only=True), 0),
+        (RangeRequest(key=b"k", range_end=b"l", min_mod_revision=1000), 0),
+    ):
+        read = pack_read(Op.RANGE, FIRST_READ_SEQUENCE, request.SerializeToString(), DEFERRABLE)
+        large_values.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+        large_values.turn()
+        assert [reply[1] for reply in large_values.taken()] == [code], request
+
+
+def test_a_turn_of_gets_ends_at_its_bytes(large_values: ReadsUnderTest) -> None:
+    for _ in range(2):
+        large_values.reads.on_frame(reads(*[get(b"k000000")] * 3))
+    for count in (4, 2):
+        large_values.turn()
+        assert len(large_values.taken()) == count
+
+
+def test_a_stream_of_large_values_has_bounded_messages(large_values: ReadsUnderTest) -> None:
+    messages = [reply[2] for reply in large_values.ask((Op.RANGE_STREAM, get(b"k", b"l")[1]))]
+    assert max(map(len, messages)) < 4 << 20
+    assert sum(len(RangeStreamResponse.FromString(one).range_response.kvs) for one in messages) == 20
+
+
+def test_a_stream_that_is_released_within_a_message_repeats_no_key(large_values: ReadsUnderTest) -> None:
+    request = RangeRequest(key=b"k", range_end=b"l", limit=3, keys_only=True).SerializeToString()
+    stream = large_values.machine.store.begin_range_stream(request, 1 << 20)
+    assert stream.step(1) is None
+    stream.release()
+    while (message := stream.step(1)) is None:
+        pass
+    assert [kv.key for kv in RangeStreamResponse.FromString(message).range_response.kvs] == [
+        b"k%06d" % n for n in range(3)
+    ]

@@ -305,16 +305,16 @@ def test_stream_grows_its_chunks(large: StoreUnderTest) -> None:
 
 
 def test_stream_shrinks_its_chunks(tmp_path: Path) -> None:
-    """RS4: never below one row."""
+    """RS4: large rows end a message early."""
     store = StoreUnderTest(tmp_path / "db")
     for i in range(8):
         store.put(b"k%d" % i, bytes(MAX_REQUEST_BYTES - 100))
     sizes = [len(m.range_response.kvs) for m in store.stream(RangeRequest(key=b"k", range_end=b"l"))]
-    assert sizes == [8]
+    assert sizes == [2] * 4
     for i in range(8, 24):
         store.put(b"k%02d" % i, bytes(MAX_REQUEST_BYTES - 100))
     sizes = [len(m.range_response.kvs) for m in store.stream(RangeRequest(key=b"k", range_end=b"l"))]
-    assert sizes == [10, 5, 2, 2, 2, 2, 1]
+    assert sizes == [2] * 12
     store.store.close()
 
 

@@ -1,0 +1,73 @@
+"""Which calls of a tenant the proxy holds back for the reply budget."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+from google.protobuf.message import Message
+
+from kvorum.methods import DELETE_RANGE, RANGE_STREAM, TXN
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest, TxnResponse
+from kvorum.proxy.callers import Caller
+from kvorum.proxy.calls import Relays
+from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.wire.reply_budget import CLIENT_BYTES, STREAM_BYTES, ReplyBudget
+from tests.fakes import Clock
+from tests.kvorum.wire.peer import ServerPeer
+
+ALL = {"key": b"k", "range_end": b"l"}
+PUT = {"request_put": {"key": b"a"}}
+PUT_AND_LIST = TxnRequest(success=[PUT, {"request_range": ALL}])
+CALLS = 5
+
+
+def burst(path: str, request: Message) -> tuple[Mock, Tenant]:
+    """Makes CALLS calls; returns the upstream, which has answered none."""
+    clock, upstream = Clock(), Mock()
+    entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(read_bytes_per_second=1000))
+    tenant = Tenant(entry, clock.time)
+    callers = Mock(resolve_or_wait=lambda *_: Caller("", False, (), tenant.namespace, tenant))
+    budget = ReplyBudget(clock.call_later, clock.time)
+    peer = ServerPeer(
+        unary=LargeReads(upstream.call, callers, budget).unary(),
+        streams=Relays(upstream, callers, budget).of([RANGE_STREAM]),
+    ).started()
+    peer.feed(*(peer.request(2 * number + 1, request.SerializeToString(), path) for number in range(CALLS)))
+    return upstream, tenant
+
+
+@pytest.mark.parametrize(
+    ("path", "message", "in_flight"),
+    [
+        (TXN, PUT_AND_LIST, 1),
+        (TXN, TxnRequest(success=[{"request_range": ALL}]), 1),
+        (TXN, TxnRequest(failure=[{"request_txn": {"success": [{"request_range": ALL}]}}]), 1),
+        (TXN, TxnRequest(success=[{"request_delete_range": {**ALL, "prev_kv": True}}]), 1),
+        (TXN, TxnRequest(success=[PUT, {"request_range": {**ALL, "limit": 1}}]), CALLS),
+        (DELETE_RANGE, DeleteRangeRequest(**ALL, prev_kv=True), 1),
+        (DELETE_RANGE, DeleteRangeRequest(key=b"k", prev_kv=True), CALLS),
+        (DELETE_RANGE, DeleteRangeRequest(**ALL), CALLS),
+    ],
+)
+def test_calls_that_may_return_many_keys_take_turns(path: str, message: Message, in_flight: int) -> None:
+    upstream, _ = burst(path, message)
+    assert upstream.call.call_count == in_flight
+    for number in range(CALLS):
+        upstream.call.call_args_list[number].args[2](0, "", b"")
+    assert upstream.call.call_count == CALLS
+
+
+def test_queued_calls_are_held_to_the_read_rate() -> None:
+    upstream, tenant = burst(TXN, PUT_AND_LIST)
+    reply = TxnResponse(responses=[{"response_range": {"kvs": [{"key": b"a/k", "value": bytes(10_000)}]}}])
+    upstream.call.call_args.args[2](0, "", reply.SerializeToString())
+    assert (upstream.call.call_count, tenant.refused["read_bytes_per_second"]) == (1, CALLS - 1)
+
+
+def test_range_streams_wait_for_the_budget() -> None:
+    async def opened() -> int:
+        return burst(RANGE_STREAM, RangeRequest(**ALL))[0].open.call_count
+
+    assert asyncio.run(opened()) == CLIENT_BYTES // STREAM_BYTES < CALLS
