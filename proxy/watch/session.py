@@ -59,7 +59,7 @@ PROGRESS_FIRST_S: Final = 0.02
 PROGRESS_MOST_S: Final = 1.0
 """Between two progress requests while somebody waits for one: doubled each time."""
 PROGRESS_PATIENCE_S: Final = 1.0
-"""A client's progress request that cannot be answered for so long is dropped (WP6), unless the client is slow."""
+"""A client's progress request that cannot be answered for so long is dropped (WP6), unless its stream is behind."""
 REFRESH_S: Final = 10.0
 """Between two progress requests for nobody: where groups stand must not fall behind the next compaction."""
 
@@ -364,8 +364,11 @@ class WatchSession:
         if self._waiting:
             now = self._shared.now()
             for stream in [one for one, (until, _) in self._waiting.items() if until < now]:
-                del self._waiting[stream]
-                stream.on_progress_timeout()
+                _, asked_after = self._waiting.pop(stream)
+                if stream.is_catching_up:
+                    self._waiting[stream] = (now + PROGRESS_PATIENCE_S + PROGRESS_MOST_S, asked_after)
+                else:
+                    stream.on_progress_timeout()
         behind = any(watch.created_after >= 0 for watch in self._behind.watches)
         if not self._waiting and not self._behind.watches:
             return

@@ -277,6 +277,10 @@ class WatchStream:
         # Also to a full stream: its requests are not read meanwhile, which bounds these replies (WP9).
         self.wire.send(header + watch_id_field(NO_WATCH))
 
+    @property
+    def is_catching_up(self) -> bool:
+        return any(cohort is not None and cohort.place is CohortPhase.BEHIND for cohort in self.watches.values())
+
     def on_progress_timeout(self) -> None:
         """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
         self._progress_owed = bool(self._parked)

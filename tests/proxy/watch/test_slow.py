@@ -183,3 +183,17 @@ def test_a_future_start_that_is_missed_is_not_held_against_it(
     world.settle()
     world.compact(first - 2)
     assert drained(world, client) == [at, first]
+
+
+def test_a_progress_request_outlasts_a_long_catch_up(world: ProxyWorld) -> None:
+    past = [world.put() for _ in range(3)]
+    client = opened(world)
+    client.create(start_revision=past[0])
+    client.progress()
+    while world.step_soon() or world.upstream.step_calls():
+        pass
+    for _ in range(5):
+        world.fire(1)
+    world.pass_time(2)
+    _, *events, progress = client.take()
+    assert (revisions(events), progress.watch_id) == (past, -1)
