@@ -14,6 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from kvorum.client.recipes import SESSION_TTL_S
 from kvorum.client.replies import read_as
 from kvorum.log import Logger
 from kvorum.methods import TIME_TO_LIVE
@@ -54,14 +55,35 @@ class TenantLeases:
     def __len__(self) -> int:
         return len(self._leases)
 
+    def admits(self, limit: int) -> bool:
+        """Whether there is room for another lease. If not, the workers look for revoked ones."""
+        if self._counts.total() < limit:
+            return True
+        self._rejections.add(1)
+        return False
+
+    def grant_implicit(self) -> Callable[[int], None]:
+        """Counts the lease that a member grants for a Lock or Campaign without one; returns the callback for its ID.
+
+        Until then it has a random ID, which the check after its TTL finds missing.
+        """
+        lease = Lease(secrets.randbits(63), self._now() + SESSION_TTL_S)
+        self._leases[lease.id] = lease
+        self._publish()
+        return partial(self._on_identified, lease)
+
+    def _on_identified(self, placeholder: Lease, lease_id: int) -> None:
+        self._leases.pop(placeholder.id, None)
+        self._leases[lease_id] = Lease(lease_id, placeholder.check_at, is_confirmed=True)
+        self._publish()
+
     def grant(self, request: LeaseGrantRequest, limit: int) -> Callable[[int], None] | None:
         """Counts a lease, and returns the callback for the grant's status code; None at the limit.
 
         A request without an ID gets one, so that the lease can be checked if the response is lost.
         """
         is_new = request.ID not in self._leases
-        if is_new and self._counts.total() >= limit:
-            self._rejections.add(1)
+        if is_new and not self.admits(limit):
             return None
         while not request.ID:
             request.ID = secrets.randbits(63)

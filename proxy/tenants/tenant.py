@@ -11,8 +11,8 @@ from google.protobuf.message import DecodeError
 from kvorum import methods as paths
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import ALARM
-from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest
-from kvorum.pb.lock_pb2 import LockRequest
+from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse, ProclaimRequest
+from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionResponse,
@@ -58,6 +58,15 @@ calls end by the figures at hand."""
 READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN})
 """What `read_bytes_per_second` rejects, if the reply may hold keys."""
 
+UNKNOWN_VALUE_BYTES: Final = 3 << 19
+"""What `ignore_value` is charged while the stored sizes are unknown: a member's default request limit."""
+
+_LEASE_OF_REPLY: Final[dict[str, Callable[[bytes], int]]] = {
+    paths.LOCK: lambda reply: int(LockResponse.FromString(reply).key.rpartition(b"/")[2], 16),
+    paths.CAMPAIGN: lambda reply: CampaignResponse.FromString(reply).leader.lease,
+}
+"""The calls that grant a lease if they name none (LE2)."""
+
 
 def _growth_of_lock(usage: Usage, request: LockRequest) -> Growth:
     return usage.growth_of_key(b"%s/%x" % (request.name, request.lease), 0)
@@ -94,7 +103,8 @@ def _written_bytes(request: Any, usage: Usage | None) -> int:
         )
     size_bytes: int = request.ByteSize()
     if usage is not None and isinstance(request, PutRequest) and request.ignore_value:
-        size_bytes += usage.size_of(request.key)  # the old value is stored again
+        # The old value is stored again.
+        size_bytes += usage.size_of(request.key) if usage.is_followed else UNKNOWN_VALUE_BYTES
     return size_bytes
 
 
@@ -102,6 +112,13 @@ def _metered(rate: ByteRate, strip: StripReply, namespace: Namespace, reply: byt
     reply = strip(namespace, reply)
     rate.charge(len(reply))
     return reply
+
+
+def _reporting_lease(
+    path: str, report: Callable[[int], None], strip: StripReply, namespace: Namespace, reply: bytes
+) -> bytes:
+    report(_LEASE_OF_REPLY[path](reply))
+    return strip(namespace, reply)
 
 
 class Tenant:
@@ -114,7 +131,7 @@ class Tenant:
         self.namespace = Namespace(entry.namespace)
         self.limits = entry.limits
         self.usage: Usage | None = None
-        """Kept where keys or bytes are limited."""
+        """Kept where keys, bytes or the write rate are limited."""
         self._bucket: TokenBucket | None = None
         self.written = ByteRate(self._share.column(Field.WRITES_PAID_AT), now)
         self.read = ByteRate(self._share.column(Field.READS_PAID_AT), now)
@@ -150,8 +167,8 @@ class Tenant:
         if moved:
             self.namespace = Namespace(entry.namespace)
             self.end_streams(Status(Code.UNAVAILABLE, f'the namespace of tenant "{self.name}" has changed'))
-        limited = entry.limits.keys is not None or entry.limits.bytes is not None
-        if not limited:
+        self._limits_storage = entry.limits.keys is not None or entry.limits.bytes is not None
+        if not self._limits_storage and self.written.limit is None:
             self.usage = None
         elif self.usage is None or moved:
             self.usage = Usage(len(entry.namespace))
@@ -175,7 +192,14 @@ class Tenant:
             if error := self.read_rate_error(path):
                 raise error
             strip = partial(_metered, self.read, strip)
-        if path in _GROWTH and (growth := self._admit_write(path, requests[0], len(message))) is not None:
+        lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not requests[0].lease else None
+        if lease_limit is not None and not self.leases.admits(lease_limit):
+            raise self._over("leases", lease_limit)
+        growth = self._admit_write(path, requests[0], len(message)) if path in _GROWTH else None
+        if lease_limit is not None:
+            assert strip is not None
+            strip = partial(_reporting_lease, path, self.leases.grant_implicit(), strip)
+        if growth is not None:
             assert self.usage is not None
             return sent, CountedPassage(namespace, strip, self.usage, growth, self._now)
         return sent, None if strip is None else Passage(namespace, strip)
@@ -192,7 +216,7 @@ class Tenant:
         written_bytes = _written_bytes(request, usage)
         if written_bytes and self.written.is_exceeded:
             raise self._over("write_bytes_per_second", self.written.limit)
-        if usage is not None:
+        if usage is not None and self._limits_storage:
             growth = _GROWTH[path](usage, request)
             self._check_growth(usage, growth, size_bytes)
             usage.hold(growth)

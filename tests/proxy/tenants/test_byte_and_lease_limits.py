@@ -6,9 +6,12 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
+from kvorum.client.recipes import SESSION_TTL_S
 from kvorum.errors import ApiError, Code
-from kvorum.methods import DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, RANGE_STREAM, TXN
+from kvorum.methods import CAMPAIGN, DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, LOCK, PUT, RANGE, RANGE_STREAM, TXN
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
+from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.proxy.tenants.leases import ROUND_S, LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
@@ -75,8 +78,9 @@ def test_a_tenant_over_its_write_rate_may_read_and_delete(workers: Workers) -> N
     assert admits(tenant, PUT, LARGE_PUT), "a new limit clears the debt"
 
 
-def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers) -> None:
-    tenant, _ = workers(write_bytes_per_second=5000, keys=5)
+@pytest.mark.parametrize("keys", [None, 5])
+def test_a_put_that_keeps_the_value_is_charged_for_it(workers: Workers, keys: int | None) -> None:
+    tenant, _ = workers(write_bytes_per_second=5000, keys=keys)
     assert tenant.usage is not None
     tenant.usage.begin_reading()
     tenant.usage.on_page([KeyValue(key=b"a/k", value=bytes(10_000))])
@@ -163,3 +167,29 @@ def test_a_grant_with_an_unknown_outcome_counts_while_it_may_be_applied(workers:
         clock.advance(1)
     assert admits(tenant, LEASE_GRANT, GRANT)
     assert len(cluster.asked) == 1 and cluster.asked[0] > 0
+
+
+def test_a_kept_value_of_unknown_size_is_charged_as_a_large_one(workers: Workers) -> None:
+    tenant, _ = workers(write_bytes_per_second=1_000_000)
+    assert [admits(tenant, PUT, rpc.PutRequest(key=b"k", ignore_value=True)) for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "reply"),
+    [
+        (LOCK, LockRequest, LockResponse(key=b"a/x/1f")),
+        (CAMPAIGN, CampaignRequest, CampaignResponse(leader={"name": b"a/x", "key": b"a/x/1f", "lease": 31})),
+    ],
+)
+def test_implicit_leases_count(workers: Workers, clock: Clock, path: str, kind: type[Message], reply: Message) -> None:
+    one, other = tenants = workers(leases=1)
+    Cluster(tenants, clock, -1)
+    assert admits(one, path, kind(name=b"x"), reply.SerializeToString())
+    assert not admits(other, path, kind(name=b"x"))
+    assert admits(other, path, kind(name=b"x", lease=31), reply.SerializeToString())
+    assert admits(one, LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=31))
+    assert admits(one, path, kind(name=b"x"), code=Code.CANCELLED)
+    clock.advance(SESSION_TTL_S - ROUND_S)
+    assert not admits(one, LEASE_GRANT, GRANT)
+    clock.advance(2 * ROUND_S)
+    assert admits(one, LEASE_GRANT, GRANT)
