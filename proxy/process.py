@@ -203,6 +203,7 @@ def _render(figures: Figures) -> bytes:
 def server_limits(config: ProxyConfig) -> ServerLimits:
     """The wire's limits towards clients."""
     return ServerLimits(
+        turn_bytes=256 << 10,  # other tenants wait while a turn of a large reply is encrypted
         message_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time_s=config.keepalive.min_time_s,

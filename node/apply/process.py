@@ -79,7 +79,10 @@ TICK_S: Final = 0.5
 """How often leases, the quota and automatic compaction are looked at; also how long a poll may sleep."""
 
 TURN_S: Final = 0.004
-"""Entries and slices of long work are worked off for so long each, then what arrived meanwhile is looked at."""
+"""Entries are applied for so long, then what arrived meanwhile is looked at."""
+
+LONG_READS_TURN_S: Final = 0.001
+"""The same for slices of long reads. A write that arrives meanwhile waits for the end of the turn."""
 
 TASK_PATIENCE_S: Final = 0.01
 
@@ -333,7 +336,7 @@ class Apply:
             self._all_read_at = now
             self._next_expiry_at = now + EXPIRY_S
             self._expire_leases(now)
-        self._more_tasks = self._reads.long_reads > 0 and self._reads.run(now + TURN_S)
+        self._more_tasks = self._reads.long_reads > 0 and self._reads.run(now + LONG_READS_TURN_S)
         self._compactor.run()
         checkpoint = self._checkpoints.poll()
         if checkpoint is not None:

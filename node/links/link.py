@@ -17,8 +17,8 @@ MIB: Final = 1 << 20
 WINDOW_BYTES: Final = 32 * MIB
 """The credit of a bulk stream: a good second of full load, and small beside a member's memory budget."""
 
-PIECES_WINDOW_BYTES: Final = 4 * MIB
-"""That of large replies: small ones wait behind them in the same inbox, so these are a few milliseconds of work."""
+PIECES_WINDOW_BYTES: Final = 1 * MIB
+"""That of large replies: small ones wait behind them in the same inbox, so these are about a millisecond of work."""
 
 
 class Outlet:
