@@ -366,7 +366,8 @@ class Database:
     @property
     def compaction_bytes(self) -> int:
         """An upper estimate of what the RocksDB compaction that is due writes before it frees anything."""
-        if not self._property("rocksdb.compaction-pending"):
+        # Not `compaction-pending`, which stays 0 after a compaction has failed.
+        if not self._property("rocksdb.estimate-pending-compaction-bytes"):
             return 0
         return min(self.size_bytes, _MAX_COMPACTION_BYTES)
 
