@@ -51,14 +51,15 @@ def wal(server: Server) -> list[Path]:
 
 
 def refusal(server: Server) -> str:
-    """The last error of a member that does not start, after three generations at most and exit status 1."""
+    """The last error of a member that does not start, with exit status 1. Damage is not retried."""
     server.launch()
     process = server._process
     assert process is not None
     assert process.wait(30) == 1
     server._forget()
     lines = server.log_path.read_text().splitlines()
-    assert sum('"a process of the member failed; all are started again"' in line for line in lines) == 2
+    assert sum('"a process of the member failed; all are started again"' in line for line in lines) == 0
+    assert "kvorumutl verify" in lines[-1]
     assert "the member could not be started" in lines[-1]
     return lines[-1]
 

@@ -94,7 +94,7 @@ def test_alarms_refuse_writes_until_they_are_disarmed(db):
         assert db.alarms() == (Alarm(member, "nospace"),)
         with pytest.raises(NoSpace) as refused:
             db.put("a", "x")
-        assert not refused.value.maybe_applied
+        assert refused.value.maybe_applied, "etcd applies the write that exceeds its quota"
     finally:
         assert db.disarm() == (Alarm(member, "nospace"),)
     assert db.alarms() == ()

@@ -328,10 +328,12 @@ def test_a_congested_socket_holds_data_but_not_control_frames(peer: ServerPeer) 
 def test_new_streams_are_refused_while_too_much_is_queued() -> None:
     peer = ServerPeer(limits=ServerLimits(queued_bytes=1000)).started({frames.INITIAL_WINDOW_SIZE: 0})
     peer.feed(peer.request(1, b"x" * 2000))
-    assert reset(peer.feed(peer.headers(3, request_fields())), 3) is ErrorCode.REFUSED_STREAM
+    peer.feed(peer.request(3, b"x" * 2000))
+    assert peer.core.queued_bytes == 2 * 2005, "one reply of any size does not count"
+    assert reset(peer.feed(peer.headers(5, request_fields())), 5) is ErrorCode.REFUSED_STREAM
     peer.feed(frames.window_update(1, 5000))
     peer.feed(frames.settings({frames.INITIAL_WINDOW_SIZE: 65_535}))
-    assert peer.echo(5) == b"hello"
+    assert peer.echo(7) == b"hello"
 
 
 def test_reset_drops_what_is_queued() -> None:
