@@ -13,7 +13,7 @@ from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.calls import Calls
 from kvorum.node.front.member import Caller
 from kvorum.node.front.passwords import Passwords
-from kvorum.node.front.tokens import Answer, Tokens
+from kvorum.node.front.tokens import Tokens, look_up
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
 
@@ -35,7 +35,7 @@ class Logins:
         else:
             login = Login(self, request, partial(_answer, sink, token))
             sink.when_gone(token, login.give_up)
-            self.calls.read(Answer(login.on_hash), 0, Op.PASSWORD, request.name.encode(), LINEARIZABLE)
+            look_up(self.calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
 
 
 class Login:

@@ -121,7 +121,7 @@ class MemberTokens:
 
     def _ask(self, text: str, waiting: list[Found]) -> None:
         self._asked[text] = waiting
-        self._calls.read(Answer(lambda found: self._on_found(text, found)), 0, Op.TOKEN, text.encode())
+        look_up(self._calls, Op.TOKEN, text.encode(), 0, lambda found: self._on_found(text, found))
 
     def _on_found(self, text: str, found: bytes | Status) -> None:
         waiting = self._asked.pop(text)
@@ -161,6 +161,22 @@ class Answer:
     def fail(self, _token: int, code: int, text: str) -> None:
         """See Sink."""
         self._done(Status(code, text))
+
+
+def look_up(calls: Calls, op: Op, body: bytes, flags: int, done: Found) -> None:
+    """A read that authenticates a client, retried when the leader changes.
+
+    The Go client retries neither a login nor a write that fails with `leader changed`, and a failed login cancels the
+    watch that it was resuming.
+    """
+
+    def on_response(found: bytes | Status) -> None:
+        if found == errors.LEADER_CHANGED:
+            look_up(calls, op, body, flags, done)
+        else:
+            done(found)
+
+    calls.read(Answer(on_response), 0, op, body, flags)
 
 
 def answer_with(token: str, calls: Calls, done: Callable[[bytes | Status], None]) -> None:

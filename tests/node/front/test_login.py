@@ -88,6 +88,18 @@ def test_what_goes_wrong_on_the_way_reaches_the_client(front: Front) -> None:
     assert code == Code.INTERNAL
 
 
+def test_a_login_and_a_token_lookup_survive_a_leader_change(front: Front) -> None:
+    changed = errors.LEADER_CHANGED.message.encode(), errors.LEADER_CHANGED.code
+    front.apply.answer(front.begin(), *changed)
+    front.apply.answer(front.apply.read()[0], HASH)
+    assert (front.connection.said, front.worker.passwords.waiting) == ([], 1)
+    found = []
+    front.logins.tokens.ask("token.9", found.append)
+    front.apply.answer(front.apply.read()[0], *changed)
+    front.apply.answer(front.apply.read()[0], b"user")
+    assert found == [b"user"]
+
+
 def test_a_client_that_has_gone_leaves_the_line(front: Front) -> None:
     sequence = front.begin()
     front.connection.gone()
