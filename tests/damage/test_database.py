@@ -71,7 +71,10 @@ def test_a_corrupt_checkpoint_is_not_sent_to_a_follower(sst):
         read_apart(str(sst.parent))
 
 
-def test_no_database_is_created_over_data_files(sst):
+@pytest.mark.parametrize("was_flushed", [True, False])
+def test_no_database_is_created_over_data_files(sst, was_flushed):
+    if not was_flushed:
+        sst.unlink()
     (sst.parent / "CURRENT").unlink()
     before = fingerprint(sst.parent)
     with pytest.raises(ReadFailed, match="CURRENT is missing"):

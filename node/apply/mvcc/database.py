@@ -109,7 +109,8 @@ def exists(path: str) -> bool:
     directory = Path(path)
     if (directory / "CURRENT").exists():
         return True
-    if directory.exists() and any(file.suffix == ".sst" for file in directory.iterdir()):
+    # RocksDB creates its first .log file after CURRENT, so an interrupted creation leaves none.
+    if directory.exists() and any(file.suffix in (".sst", ".log") for file in directory.iterdir()):
         raise ReadFailed(f"Corruption: {directory / 'CURRENT'} is missing")
     return False
 
