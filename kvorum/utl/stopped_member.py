@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 
-from kvorum.node.apply.mvcc.database import Database, NewerFormat, exists
+from kvorum.node.apply.mvcc.database import Database, NewerFormat, exists, link_files
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.datadir import DataDirError
 from kvorum.utl.files import locked
@@ -21,22 +21,17 @@ def stopped(member_dir: Path, timeout_s: float) -> AbstractContextManager[object
 
 @contextmanager
 def read_store(path: Path) -> Iterator[Database]:
-    """The store at `path`. Database errors, also inside the `with` block, become DataDirError.
-
-    rocksdict writes its configuration file even in read-only mode, so it gets a directory of symbolic links.
-    """
+    """The store at `path`. Database errors, also inside the `with` block, become DataDirError."""
     with tempfile.TemporaryDirectory(prefix="kvorum-store-") as links:
         try:
             if not exists(str(path)):
                 raise DataDirError(f"{path} holds no kvorum store")
-            for file in path.iterdir():
-                if file.suffix != ".json":
-                    Path(links, file.name).symlink_to(file.absolute())
-            with closing(Database(links, read_only=True)) as database:
+            link_files(str(path), links)
+            with closing(Database(str(path), read_only=True, links=links)) as database:
                 yield database
         except NewerFormat as error:
             raise DataDirError(f"{path}: {error}") from error
         except Exception as error:
             if not is_database_error(error):
                 raise
-            raise DataDirError(str(error).replace(links, str(path))) from error
+            raise DataDirError(str(error)) from error

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import threading
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final, Protocol
 
 from kvorum.lifeline import Lifeline
@@ -17,7 +19,7 @@ from kvorum.node.apply.contents import Contents, read_apart
 from kvorum.node.apply.installed import install, remove_outgoing
 from kvorum.node.apply.lease import Lessor
 from kvorum.node.apply.mvcc import rows
-from kvorum.node.apply.mvcc.database import MIB, Database, exists
+from kvorum.node.apply.mvcc.database import MIB, Database, exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.progress import Progress
@@ -96,8 +98,10 @@ class ProcessHost:
         lifeline: Lifeline,
         logger: Logger,
         confirm: ConfirmStore = lambda _index, _term: True,
+        run_dir: str | None = None,
     ) -> None:
         self._confirm = confirm
+        self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
         self.working: AbstractContextManager[None] = Progress(lifeline)
         self.beat: Callable[[float], None] = lifeline.beat
@@ -141,7 +145,11 @@ class ProcessHost:
             if not self._confirm(0, 0):
                 raise Stopped
             return Store.open(self._db_path, lessor, identity)
-        database = Database(self._db_path, read_only=True)
+        with self._linked_files() as links:
+            database = Database(self._db_path, read_only=True, links=links)
+            return self._check(database, lessor, identity)
+
+    def _check(self, database: Database, lessor: Lessor, identity: HeaderFields) -> Store:
         try:
             store = Store(database, lessor, identity)
             database.verify(end=rows.CURRENT)
@@ -156,6 +164,19 @@ class ProcessHost:
             database.close()
             raise
         return store
+
+    @contextmanager
+    def _linked_files(self) -> Iterator[str]:
+        """`links` for Database, in the generation's directory; none if the disk has no space for them."""
+        with ExitStack() as stack:
+            try:
+                links = stack.enter_context(TemporaryDirectory(dir=self._run_dir))
+                link_files(self._db_path, links)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                links = ""
+            yield links
 
     def _install(self) -> int | None:
         files = Files()

@@ -662,7 +662,9 @@ def _run(child: ChildContext) -> None:
     links = Links(child.run_dir, Process.APPLY, [Process.RAFT, Process.WATCH, *fronts])
     try:
         config = child.config
-        host = ProcessHost(config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child))
+        host = ProcessHost(
+            config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child), child.run_dir
+        )
         apply = Apply(child, links, logger, host)
     except Stopped:
         links.close()

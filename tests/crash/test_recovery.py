@@ -50,7 +50,7 @@ def wal(server: Server) -> list[Path]:
     return sorted((server.data_dir / "member" / "wal").glob("*-*.wal"))
 
 
-def refusal(server: Server) -> str:
+def refusal(server: Server, *, is_damage: bool = True) -> str:
     """The last error of a member that does not start, with exit status 1. Damage is not retried."""
     server.launch()
     process = server._process
@@ -58,8 +58,9 @@ def refusal(server: Server) -> str:
     assert process.wait(30) == 1
     server._forget()
     lines = server.log_path.read_text().splitlines()
-    assert sum('"a process of the member failed; all are started again"' in line for line in lines) == 0
-    assert "kvorumutl verify" in lines[-1]
+    retries = 0 if is_damage else 2
+    assert sum('"a process of the member failed; all are started again"' in line for line in lines) == retries
+    assert ("kvorumutl verify" in lines[-1]) == is_damage
     assert "the member could not be started" in lines[-1]
     return lines[-1]
 
@@ -205,4 +206,4 @@ def test_a_database_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
         path = server.data_dir / "member" / "db"
         shutil.rmtree(path)
         path.write_bytes(b"a file, no directory")
-        assert f"cannot open the database {path}: " in refusal(server)
+        assert f"cannot open the database {path}: " in refusal(server, is_damage=False)

@@ -115,6 +115,13 @@ def exists(path: str) -> bool:
     return False
 
 
+def link_files(path: str, links: str) -> None:
+    """Fills the directory `links` with symbolic links to RocksDB's files at `path`. Raises OSError."""
+    for file in Path(path).iterdir():
+        if file.suffix != ".json":
+            Path(links, file.name).symlink_to(file.absolute())
+
+
 def _open(path: str, *, read_only: bool) -> Rdict:
     options = _options(create=not exists(path))
     access = AccessType.read_only() if read_only else AccessType.read_write()
@@ -145,15 +152,23 @@ class Seeker:
 class Database:
     """RocksDB opened at `path`, raising the database's own exception where it cannot be.
 
-    `read_only` changes no file of RocksDB's; rocksdict still rewrites its own `rocksdict-config.json`.
+    `read_only` changes no file of RocksDB's, but rocksdict rewrites its own `rocksdict-config.json`. To prevent that,
+    pass a directory that `link_files` has filled as `links`.
     """
 
     on_read_error: Callable[[ReadFailed], None] | None = None
     """Called with every read error before it is raised."""
 
-    def __init__(self, path: str, *, read_only: bool = False) -> None:
+    def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
+        assert read_only or not links
         self._path = path
-        self._db = _open(path, read_only=read_only)
+        self._opened_path = links or path
+        try:
+            self._db = _open(self._opened_path, read_only=read_only)
+        except Exception as error:
+            if type(error) is Exception:
+                error.args = (str(error).replace(self._opened_path, path),)
+            raise
         self._read_options = ReadOptions()
         # The stub declares `disable_wal` a method; it is a property.
         self._write_options = WriteOptions()
@@ -295,7 +310,7 @@ class Database:
     def _read_failed(self, error: Exception) -> Exception:
         if type(error) is not Exception:
             return error
-        failed = ReadFailed(str(error))
+        failed = ReadFailed(str(error).replace(self._opened_path, self._path))
         if self.on_read_error is not None:
             self.on_read_error(failed)
         return failed
