@@ -110,7 +110,9 @@ def _storage_error(session: Session, endpoint: str) -> str:
     """A member reports a corrupt store in Status only, since an alarm would stop the whole cluster."""
     try:
         return "; ".join(session.ask(StatusRequest(), endpoint=endpoint).errors)
-    except Failed:  # etcd serves Status to root only, and the read has already succeeded
+    except Failed as failure:
+        if PERMISSION_DENIED.message not in failure.text:  # some etcd releases serve Status to root only
+            raise
         return ""
 
 

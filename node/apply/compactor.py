@@ -63,7 +63,7 @@ class Compactor:
         self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
 
     def run(self) -> None:
-        """A slice of the compaction under way, if it is time.
+        """A slice of the compaction in progress, if it is time.
 
         Damage in the history suspends compaction, so that the live keys stay readable. Raises the database's error if
         damage blocks writes.

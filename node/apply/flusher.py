@@ -85,7 +85,7 @@ class Flusher:
         return None if flushed is None else flushed.index
 
     def close(self) -> None:
-        """Waits for the flush under way, then flushes the rest. A failure is only logged: the WAL has everything."""
+        """Waits for the flush in progress, then flushes the rest. A failure is only logged: the WAL has everything."""
         if self._thread is not None:
             self._thread.join()
             self._thread = None
