@@ -171,7 +171,7 @@ def test_a_server_that_restarts_is_waited_for(kind):
         put_surely(db, "a", "1")
         starting.join()
         assert next(changes).events[0].text == "1"
-        until(lambda: live["a"].text == "1")
+        until(lambda: "a" in live and live["a"].text == "1")  # its own watch may not have seen the first put
 
 
 def test_a_lease_that_cannot_be_renewed_is_lost_before_the_server_ends_it():
