@@ -1,0 +1,50 @@
+"""The byte-level reader of guarded puts agrees with protobuf."""
+
+from random import Random
+
+from kvorum.node.check import check_txn
+from kvorum.node.guarded_txn import guarded_put
+from kvorum.pb.rpc_pb2 import Compare, TxnRequest
+
+
+def guarded(key, revision, value, lease=0, *, else_get=True):
+    return TxnRequest(
+        compare=[Compare(key=key, target=Compare.MOD, mod_revision=revision)],
+        success=[{"request_put": {"key": key, "value": value, "lease": lease}}],
+        failure=[{"request_range": {"key": key}}] * else_get,
+    )
+
+
+def fields(random, key_bytes, value_bytes):
+    revision, lease = (random.getrandbits(random.choice((0, 7, 14, 30, 63))) for _ in range(2))
+    return random.randbytes(key_bytes), revision, random.randbytes(value_bytes), lease
+
+
+def test_creates_and_updates_are_recognised():
+    random = Random(1)
+    for key_bytes in range(1, 114):
+        for value_bytes in (1, 127, 128, 3000, 20_000):
+            expected = fields(random, key_bytes, value_bytes)
+            for else_get in (False, True):
+                assert guarded_put(guarded(*expected, else_get=else_get).SerializeToString()) == expected
+
+
+def test_whatever_is_recognised_is_that_valid_request():
+    random = Random(2)
+    recognised = 0
+    for _ in range(30_000):
+        sizes = random.choice((0, 1, 2, 3, 120, 121, 122, 130)), random.choice((0, 1, 3, 130))
+        data = bytearray(guarded(*fields(random, *sizes), else_get=random.random() < 0.5).SerializeToString())
+        at = random.randrange(len(data) + 1)
+        data[at : at + random.choice((0, 1, 1, 1, 1000))] = random.randbytes(random.choice((0, 1, 1, 2)))
+        if (found := guarded_put(bytes(data))) is not None:
+            recognised += 1
+            parsed = TxnRequest.FromString(bytes(data))
+            assert parsed == guarded(*found, else_get=bool(parsed.failure))
+            check_txn(parsed, 1)
+    assert recognised > 1000
+
+
+def test_negative_numbers_need_the_parser():
+    assert guarded_put(guarded(b"k", -1, b"v").SerializeToString()) is None
+    assert guarded_put(guarded(b"k", 1, b"v", -7).SerializeToString()) is None
