@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 # In the order of tests/conftest.py, which begins with the longest files.
 PARALLEL = --numprocesses=$(or $(JOBS),3) --dist=loadfile --no-loadscope-reorder
 
-.PHONY: run cluster test test-fast lint types compiled-tests proto bench loadtest crash damage restarts sim upgrade test-lowest clean help
+.PHONY: run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -52,8 +52,11 @@ compiled-tests: $(VENV)/installed-test  # else each worker does it, all at the s
 proto: $(VENV)/installed-test  ## regenerate kvorum/pb from proto/
 	$(BIN)/python -m ops.messages
 
-bench: $(VENV)/installed-test  ## ours against etcd, side by side
+bench: $(VENV)/installed-test  ## kvorum against etcd, the production load first (which needs Go): ARGS='--etcd BINARY --case production'
 	$(BIN)/python -m loadtest.bench $(ARGS)
+
+soak: $(VENV)/installed-test  ## the production load for 30 minutes (needs Go): memory, disk use and p99 must stay flat
+	$(BIN)/python -m loadtest.standalone.soak $(ARGS)
 
 loadtest: $(VENV)/installed-test  ## locust against servers of its own: SCENARIO=mixed_kv USERS=20 DURATION=10s TARGET=member
 	$(BIN)/python -m loadtest.run_scenario $(or $(SCENARIO),mixed_kv) --users $(or $(USERS),20) \

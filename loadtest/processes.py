@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import time
+from collections import Counter
 from pathlib import Path
 
 
@@ -56,20 +57,49 @@ def cpu_s(root: int) -> float:
     """
     total = 0.0
     for pid in tree(root):
-        # The clock of another process (clock_getcpuclockid(3), whose arithmetic this is): nanoseconds, where
-        # /proc/PID/stat has ticks of 10 ms.
         with contextlib.suppress(OSError):  # it has just ended
-            total += time.clock_gettime((~pid << 3) | 2)
+            total += _cpu_ns(pid) / 1e9
     return total
+
+
+def _cpu_ns(pid: int) -> int:
+    # The clock of another process (clock_getcpuclockid(3), whose arithmetic this is): nanoseconds, where
+    # /proc/PID/stat has ticks of 10 ms.
+    return time.clock_gettime_ns((~pid << 3) | 2)
+
+
+def cpu_ns_by_role(root: int) -> Counter[str]:
+    """CPU time of the tree by process name. "NAME background" is all other threads, and children that have exited."""
+    used: Counter[str] = Counter()
+    tick_ns = 10**9 // os.sysconf("SC_CLK_TCK")
+    for pid in tree(root):
+        with contextlib.suppress(OSError):  # it has just exited
+            name = Path(f"/proc/{pid}/comm").read_text().removeprefix("kvorum").strip("-: \n0123456789")
+            role = "supervisor" if pid == root else name
+            ticks = (_stat(pid) or [])[13:15]  # cutime, cstime
+            main_thread = Path(f"/proc/{pid}/schedstat")  # only with CONFIG_SCHED_INFO
+            main_ns = int(main_thread.read_text().split()[0]) if main_thread.exists() else _cpu_ns(pid)
+            used[f"{role} background"] += _cpu_ns(pid) + sum(map(int, ticks)) * tick_ns - main_ns
+            used[role] += main_ns
+    return used
 
 
 def pss_bytes(root: int) -> int:
     """Proportional set size of the tree under `root`: memory shared by n processes counts 1/n in each."""
+    return _sum_field(root, "smaps_rollup", "Pss:") * 1024
+
+
+def written_bytes(root: int) -> int:
+    """Bytes that the tree under `root` has written to storage; 0 on tmpfs."""
+    return _sum_field(root, "io", "write_bytes:")
+
+
+def _sum_field(root: int, file: str, field: str) -> int:
     total = 0
     for pid in tree(root):
-        for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-            if line.startswith("Pss:"):
-                total += int(line.split()[1]) * 1024
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just exited
+            lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
+            total += sum(int(line.split()[1]) for line in lines if line.startswith(field))
     return total
 
 

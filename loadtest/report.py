@@ -67,7 +67,15 @@ def write_json(results: Sequence[Result], facts: dict[str, object], path: Path) 
         }
         for result in results
     ]
-    path.write_text(json.dumps({"run": facts, "figures": figures}, indent=2) + "\n")
+    save({"run": facts, "figures": figures}, path)
+
+
+def save(document: object, path: Path) -> None:
+    """Replaces a JSON file atomically, so that an interrupted run keeps its earlier results."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    partial = path.with_suffix(".tmp")
+    partial.write_text(json.dumps(document, indent=2) + "\n")
+    partial.replace(path)
 
 
 def _pyplot() -> Any:

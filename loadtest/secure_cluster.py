@@ -8,6 +8,7 @@ from pathlib import Path
 
 from kvorum import TLS, Client
 from loadtest.cluster import Cluster
+from loadtest.harness.slow_sync import slow_syncs
 from loadtest.launcher import Kind, Server, reference_tool
 from loadtest.proxies import running_proxy
 from ops.certificates import AUTHORITY, Validity, Wanted, provide
@@ -18,8 +19,8 @@ PASSWORD = "secret"
 class SecureCluster(Cluster):
     """The client certificate has no common name, so every client needs a token."""
 
-    def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM) -> None:
-        super().__init__(kind, directory, 3, flags)
+    def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM, size: int = 3) -> None:
+        super().__init__(kind, directory, size, flags)
         self.directory = directory
         wanted = [Wanted("server", ("127.0.0.1",)), Wanted("client", (), has_common_name=False)]
         provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
@@ -40,6 +41,17 @@ class SecureCluster(Cluster):
                 "advertise-client-urls": f"https://{member.address}",
                 "listen-peer-urls": f"https://{member.peer_address}",
             }
+
+    def enable_auth(self, prefixes: Mapping[str, str]) -> None:
+        """Adds root, and users that may each read and write one prefix."""
+        with Client(self.addresses, tls=self.tls, timeout=30) as client:
+            for user in ("root", *prefixes):
+                client.add_role(user)
+                client.add_user(user, PASSWORD)
+                client.grant_role(user, user)
+            for user, prefix in prefixes.items():
+                client.allow(user, "readwrite", prefix=prefix)
+            client.enable_auth()
 
     def client(self, addresses: Sequence[str], user: str = "root") -> Client:
         """kvorum's client for a user."""
@@ -66,12 +78,24 @@ def running_secure_cluster(
         contextlib.closing(SecureCluster(Path(directory), flags, kind=kind)) as cluster,
     ):
         cluster.start()
-        with Client(cluster.addresses, tls=cluster.tls, timeout=30) as client:
-            for user in ("root", *users):
-                client.add_role(user)
-                client.add_user(user, PASSWORD)
-                client.grant_role(user, user)
-            for user in users:
-                client.allow(user, "readwrite", prefix=f"{user}/")
-            client.enable_auth()
+        cluster.enable_auth({user: f"{user}/" for user in users})
         yield cluster
+
+
+@contextlib.contextmanager
+def disposable_cluster(
+    kind: Kind, flags: Mapping[str, str], *, size: int = 3, sync_delay_s: float = 0.0
+) -> Iterator[SecureCluster]:
+    """A cluster with authentication disabled. It is killed on exit, which saves flushing data that is then deleted."""
+    with contextlib.ExitStack() as stack:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix=f"{kind.value}-secure-"))
+        cluster = stack.enter_context(contextlib.closing(SecureCluster(Path(directory), flags, kind=kind, size=size)))
+        try:
+            if sync_delay_s:
+                stack.enter_context(slow_syncs(sync_delay_s)).submit(cluster.start).result()
+            else:
+                cluster.start()
+            yield cluster
+        finally:
+            for member in cluster.running:
+                member.kill()

@@ -91,7 +91,34 @@ def _clients(case: str, others: Sequence[str], throughput: Bounds, cpu: Bounds) 
 OLD_CLIENT: Final = ("python-etcd3",)
 OLD_CLIENTS: Final = (*OLD_CLIENT, "aetcd")
 
+_PRODUCTION: Final[tuple[tuple[str, str, Bounds], ...]] = (
+    ("create CPU", "s", (0.9, 0.5)),
+    ("update-1 p50", "ms", (1.3, 1.0)),
+    ("update-8 CPU", "s", (1.0, 0.7)),
+    ("update-64 time", "s", NONE),
+    ("update-64 CPU", "s", (0.9, 0.5)),
+    ("update-64 p99", "ms", (1.1, 0.7)),
+    ("replay time", "s", (1.0, 0.5)),
+    ("get-8 p50", "ms", (1.1, 0.8)),
+    ("get-64 CPU", "s", NONE),
+    ("list time", "s", (0.67, None)),
+    ("mixed p99", "ms", (1.0, 0.5)),
+    ("lease CPU", "s", NONE),
+    ("compact CPU", "s", (1.0, 0.3)),
+    ("total written", "MiB", (1.0, 0.7)),
+    ("total memory", "MiB", (0.65, None)),
+    ("total disk", "MiB", NONE),
+)
+
 FIGURES: Final = (
+    *(
+        Figure(case, name, unit, False, Against.RATIO, *bounds)
+        for case in ("production-mtls", "production-auth", "production-slow-disk")
+        for name, unit, bounds in _PRODUCTION
+    ),
+    Figure("production-fan-out", "proxy CPU", "us/event", False, Against.RATIO, 0.6, None),
+    Figure("production-fan-out", "p50", "ms", False, Against.RATIO, *NONE),
+    Figure("production-fan-out", "p99", "ms", False, Against.RATIO, *NONE),
     *_rates("put", (1.3, 2.0), (0.8, 0.4)),
     *_rates("get", (1.3, 2.0), (0.8, 0.4)),
     *_rates("serializable-get", (1.3, 2.0), (0.8, 0.4)),

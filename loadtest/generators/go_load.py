@@ -1,0 +1,143 @@
+"""Builds and runs `realload`, the production load on etcd's Go client, and measures the servers' CPU meanwhile."""
+
+import argparse
+import contextlib
+import functools
+import json
+import math
+import shutil
+import subprocess
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from kvorum import TLS
+from loadtest import processes
+from loadtest.launcher import COMPILED, Server
+
+SOURCE = Path(__file__).with_name("realload")
+NEEDS_GO = "the production load uses etcd's Go client: install Go 1.26 or later and put `go` on PATH"
+MAX_IN_FLIGHT = 64
+MAX_VALUE_BYTES = 1 << 20
+SETTLE_S = 0.5
+MEMBER_FLAGS = {"quota-backend-bytes": str(8 * 10**9)}
+
+
+class LoadFailed(Exception):
+    """The generator could not be built, a call failed, or a response was wrong."""
+
+
+class Timing(NamedTuple):
+    """The duration of a load, and the latency of its calls."""
+
+    seconds: float
+    p50_ms: float
+    p99_ms: float
+    max_ms: float
+
+
+def has_go() -> bool:
+    return shutil.which("go") is not None
+
+
+@functools.cache
+def build() -> Path:
+    """The generator's binary. Raises LoadFailed."""
+    if not has_go():
+        raise LoadFailed(NEEDS_GO)
+    binary = COMPILED / SOURCE.name
+    if subprocess.run(["go", "build", "-buildvcs=false", "-o", binary], cwd=SOURCE, check=False).returncode:
+        raise LoadFailed(f"`go build` failed in {SOURCE}")
+    return binary
+
+
+class GoLoad(NamedTuple):
+    """A client that spreads its calls over `servers`."""
+
+    servers: Sequence[Server]
+    tls: TLS
+    keys: int
+    value_size: int
+    settle_s: float = SETTLE_S
+    """CPU is counted for this long after the last response, to include deferred work."""
+
+    @contextlib.contextmanager
+    def prepared(self, shape: str, **flags: object) -> Iterator[Callable[[], Timing]]:
+        """Connects and logs in. Yields a function that runs the load up to its next report. Raises LoadFailed."""
+        flags |= {
+            "endpoints": ",".join(f"https://{server.address}" for server in self.servers),
+            "cacert": self.tls.ca,
+            "cert": self.tls.certificate,
+            "key": self.tls.key,
+            "shape": shape,
+            "keys": self.keys,
+            "size": self.value_size,
+        }
+        command = [str(build()), *(f"-{name}={value}" for name, value in flags.items())]
+        starts = [server.ready_count() for server in self.servers]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+            stdin, stdout = process.stdin, process.stdout
+            assert stdin is not None and stdout is not None
+
+            def read() -> bytes:
+                line: bytes = stdout.readline()
+                if not line:
+                    raise self._failure(shape)
+                return line
+
+            def run() -> Timing:
+                with contextlib.suppress(BrokenPipeError):  # `read` reports that the generator has exited
+                    stdin.write(b"\n")
+                timing = Timing(**json.loads(read()))
+                if [server.ready_count() for server in self.servers] != starts:
+                    raise self._failure(f"{shape} (a server restarted)")
+                return timing
+
+            try:
+                read()
+                yield run
+            except BaseException:
+                process.kill()
+                raise
+        if process.returncode:
+            raise self._failure(shape)
+
+    def measure(self, shape: str, **flags: object) -> tuple[Timing, dict[str, float]]:
+        """Runs one load. Returns its timing and the servers' CPU seconds by process role. Raises LoadFailed."""
+        with self.prepared(shape, **flags) as run:
+            before = self._cpu_ns()
+            timing = run()
+            time.sleep(self.settle_s)
+            used = self._cpu_ns()
+        used.subtract(before)
+        return timing, {role: nanoseconds / 1e9 for role, nanoseconds in used.most_common()}
+
+    def _cpu_ns(self) -> Counter[str]:
+        return sum((processes.cpu_ns_by_role(server.pid) for server in self.servers), Counter[str]())
+
+    def _failure(self, step: str) -> LoadFailed:
+        logs = "".join(f"\nlog of {server.name}:\n{server.log_tail(5)}" for server in self.servers)
+        return LoadFailed(f"{step} failed on {self.servers[0].kind.value}{logs}")
+
+
+def integer(lowest: int, highest: float = math.inf) -> Callable[[str], int]:
+    """An argparse type with bounds."""
+
+    def number(text: str) -> int:
+        value = int(text)
+        if not lowest <= value <= highest:
+            raise argparse.ArgumentTypeError(f"must be at least {lowest}" if value < lowest else f"exceeds {highest}")
+        return value
+
+    return number
+
+
+def add_size_arguments(parser: argparse.ArgumentParser, keys: int) -> None:
+    parser.add_argument(
+        "--keys", type=integer(MAX_IN_FLIGHT), default=keys, help=f"objects in the production load (default {keys})"
+    )
+    parser.add_argument(
+        "--value-size", type=integer(1, MAX_VALUE_BYTES), default=3000, help="bytes per object (default 3000)"
+    )

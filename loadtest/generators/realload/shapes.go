@@ -1,0 +1,133 @@
+package main
+
+import (
+	"fmt"
+	"math/rand"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	v3 "go.etcd.io/etcd/client/v3"
+)
+
+// A shape prepares its load, calls begin, and reports its latencies.
+var shapes = map[string]func(){
+	"create":    func() { begin(); report(run(*keys, *clients, 0, func(_, n int) { write(n) })) },
+	"get":       func() { begin(); report(run(*total, *clients, 0, get)) },
+	"list":      func() { begin(); report(listTwice()) },
+	"lease":     func() { begin(); report(run(max(1, *total/4), *clients, 0, register)) },
+	"update":    func() { watchedUpdates(0, func() {}) },
+	"mixed":     mixed,
+	"busy-list": busyList,
+	"replay":    replay,
+	"compact":   compact,
+	"fan-out":   fanOut,
+	"soak":      soak,
+}
+
+// update writes a key that no other client writes.
+func update(client, _ int) { write(rand.Intn(*keys / *clients)**clients + client) }
+
+func get(_, _ int) { check(len(must(db.Get(ctx, key(rand.Intn(*keys)))).Kvs) == 1, "get") }
+
+// register is the life of a service registration, in four calls.
+func register(_, n int) {
+	id := must(db.Grant(ctx, 60)).ID
+	must(db.Put(ctx, fmt.Sprint("/registry/services/", n), "address", v3.WithLease(id)))
+	must(db.KeepAliveOnce(ctx, id))
+	must(db.Revoke(ctx, id))
+}
+
+func listTwice() []time.Duration { return run(2, 1, 0, func(_, _ int) { list() }) }
+
+func watchedUpdates(rate float64, meanwhile func()) {
+	learnRevisions()
+	now := begin()
+	var group sync.WaitGroup
+	group.Go(func() { follow(now+1, *total) })
+	group.Go(meanwhile)
+	took := run(*total, *clients, rate, update)
+	group.Wait()
+	report(took)
+}
+
+// mixed times updates at a fixed rate. After an eighth of them, all objects are listed twice.
+func mixed() {
+	watchedUpdates(*rate, func() { time.Sleep(dueAfter(*total/8, *rate)); listTwice() })
+}
+
+// busyList times lists while updates arrive at a fixed rate.
+func busyList() {
+	learnRevisions()
+	begin()
+	var done atomic.Bool
+	var writer sync.WaitGroup
+	writer.Go(func() {
+		for !done.Load() {
+			run(int(*rate)+1, *clients, *rate, update)
+		}
+	})
+	took := listTwice()
+	done.Store(true)
+	writer.Wait()
+	report(took)
+}
+
+// replay times a watch that catches up. The last revisions must be updates.
+func replay() {
+	now := begin()
+	report(run(1, 1, 0, func(_, _ int) { follow(now+1-int64(*total), *total) }))
+}
+
+func compact() {
+	now := begin()
+	report(run(1, 1, 0, func(_, _ int) { must(db.Compact(ctx, now, v3.WithCompactPhysical())) }))
+}
+
+// fanOut times each write until all clients, each on its own connection, have its event.
+func fanOut() {
+	first := revision() + 1
+	var pending sync.WaitGroup
+	run(*clients, 8, 0, func(_, _ int) {
+		replies := connect(*endpoints).Watch(ctx, prefix, v3.WithPrefix(), v3.WithCreatedNotify())
+		check((<-replies).Created, "watch creation")
+		go func() {
+			next := first
+			for reply := range replies {
+				for _, event := range must(reply.Events, reply.Err()) {
+					check(event.Kv.ModRevision == next && len(event.Kv.Value) == *size, "event")
+					next++
+					pending.Done()
+				}
+			}
+			check(false, "a watch was closed")
+		}()
+	})
+	deliver := func(_, n int) { pending.Add(*clients); write(n % *keys); pending.Wait() }
+	run(2, 1, 0, deliver) // etcd's proxy coalesces watches on their first events
+	begin()
+	report(run(*total, 1, 0, deliver))
+}
+
+// soak reports the updates of each interval. An interval also has as many gets, a list and a compaction.
+// One watch follows the whole run.
+func soak() {
+	learnRevisions()
+	now := begin()
+	var watch sync.WaitGroup
+	watch.Go(func() { follow(now+1, *total**intervals) })
+	for interval := range *intervals {
+		var group sync.WaitGroup
+		group.Go(func() { run(*total, *clients, *rate, get) })
+		group.Go(func() {
+			list()
+			if interval > 0 { // retains one interval of history
+				must(db.Compact(ctx, now+int64((interval-1)**total)))
+			}
+		})
+		took := run(*total, *clients, *rate, update)
+		group.Wait()
+		report(took)
+	}
+	watch.Wait()
+}

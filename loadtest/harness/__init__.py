@@ -1,0 +1,1 @@
+"""The environment that servers under test run in."""

@@ -1,0 +1,103 @@
+"""Runs the production load at a fixed rate, and fails unless memory, disk use and p99 stay flat after the warm-up.
+
+Three members with mTLS serve guarded updates, as many gets, and one watch. Each interval has a full list and a
+compaction. The first third of the run is warm-up; the last third is compared with the second. Needs Go.
+"""
+
+import argparse
+import statistics
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
+from loadtest.harness.footprint import footprint
+from loadtest.launcher import Kind
+from loadtest.report import number, save
+from loadtest.secure_cluster import disposable_cluster
+
+# Disk use is a sawtooth of WAL segments and RocksDB compactions, and p99 depends on the machine's other work.
+ALLOWED_GROWTH = {"memory MiB": 0.1, "disk MiB": 0.2, "p99 ms": 0.5}
+MIN_RATE_SHARE = 0.9
+
+
+class Trend(NamedTuple):
+    """The medians of a figure in the second and the last third of the run."""
+
+    name: str
+    earlier: float
+    later: float
+
+    @property
+    def flat(self) -> bool:
+        return self.later <= self.earlier * (1 + ALLOWED_GROWTH[self.name])
+
+
+def trends(samples: Sequence[Mapping[str, float]]) -> list[Trend]:
+    third = len(samples) // 3
+    windows = samples[-2 * third : -third], samples[-third:]
+    return [
+        Trend(name, *(statistics.median(sample[name] for sample in window) for window in windows))
+        for name in ALLOWED_GROWTH
+    ]
+
+
+def measure(keys: int, value_size: int, rate: int, interval_s: int, intervals: int) -> Iterator[dict[str, float]]:
+    """One sample per interval. Memory and disk use are sums over the members; latency is that of updates."""
+    with disposable_cluster(Kind.KVORUM, MEMBER_FLAGS) as cluster:
+        load = GoLoad(cluster.members, cluster.tls, keys, value_size)
+        load.measure("create", timeout="1h")
+        updates, timeout = rate * interval_s, f"{2 * intervals * interval_s + 60}s"
+        with load.prepared("soak", rate=rate, total=updates, intervals=intervals, timeout=timeout) as run:
+            began = time.monotonic()
+            for _ in range(intervals):
+                timing, used = run(), footprint(cluster.members)
+                yield {
+                    "elapsed s": time.monotonic() - began,
+                    "updates/s": updates / timing.seconds,
+                    "p50 ms": timing.p50_ms,
+                    "p99 ms": timing.p99_ms,
+                    "max ms": timing.max_ms,
+                    "memory MiB": used.memory,
+                    "disk MiB": used.disk,
+                }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add_size_arguments(parser, 50_000)
+    parser.add_argument("--seconds", type=integer(1), default=1800, help="duration after the fill (default 1800)")
+    parser.add_argument("--interval", type=integer(1), default=30, help="seconds per interval (default 30)")
+    parser.add_argument("--rate", type=integer(1), default=300, help="updates per second (default 300)")
+    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    args = parser.parse_args()
+    intervals = args.seconds // args.interval
+    if intervals < 3:
+        parser.error("--seconds must cover at least three intervals")
+    build()
+    path = args.output / time.strftime("soak-%Y%m%d-%H%M%S.json", time.gmtime())
+    print(f"creating {args.keys} objects of {args.value_size} bytes; samples are written to {path}", flush=True)
+    samples: list[dict[str, float]] = []
+    for sample in measure(args.keys, args.value_size, args.rate, args.interval, intervals):
+        if not samples:
+            print("".join(f"{name:>12}" for name in sample))
+        print("".join(f"{number(value):>12}" for value in sample.values()), flush=True)
+        samples.append(sample)
+        save({"keys": args.keys, "value_size": args.value_size, "rate": args.rate, "samples": samples}, path)
+    found = trends(samples)
+    for trend in found:
+        change = f"{trend.later / trend.earlier - 1:+.0%}, limit {ALLOWED_GROWTH[trend.name]:+.0%}"
+        verdict = "flat" if trend.flat else "GROWING"
+        print(f"{trend.name}: {number(trend.earlier)}, then {number(trend.later)} ({change}): {verdict}")
+    if statistics.median(sample["updates/s"] for sample in samples) < MIN_RATE_SHARE * args.rate:
+        raise LoadFailed(f"the cluster did not sustain {args.rate} updates per second")
+    return 0 if all(trend.flat for trend in found) else 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except LoadFailed as failure:
+        sys.exit(str(failure))

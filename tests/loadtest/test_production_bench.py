@@ -1,0 +1,105 @@
+"""The parts of the production benchmarks that need no Go."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+
+import pytest
+
+from loadtest import bench, launcher, processes
+from loadtest.generators import go_load
+from loadtest.harness.footprint import disk_bytes
+from loadtest.harness.slow_sync import Unsupported, slow_syncs
+from loadtest.launcher import Kind, reference_tool, use_etcd
+from loadtest.standalone.soak import ALLOWED_GROWTH, trends
+from loadtest.suite.production_bench import STEPS, ProductionBench
+from loadtest.targets import FIGURES
+
+
+@pytest.fixture(autouse=True)
+def default_etcd(monkeypatch):
+    monkeypatch.setattr(launcher, "_chosen_tools", {})
+
+
+def test_every_target_names_a_step():
+    assert {figure.name.split()[0] for figure in FIGURES if figure.case == "production-mtls"} == {*STEPS, "total"}
+
+
+def test_without_go_the_cases_are_skipped_unless_requested(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(sys, "argv", ["bench"])
+    assert bench.chosen_cases(bench.arguments())[0] == "idle"
+    assert "install Go" in capsys.readouterr().err
+    monkeypatch.setattr(sys, "argv", ["bench", "--case=production"])
+    with pytest.raises(SystemExit, match="install Go"):
+        bench.main()
+
+
+def test_rounds_are_saved_as_they_finish_and_survive_a_failed_one(monkeypatch, tmp_path):
+    def saved():
+        (path,) = tmp_path.iterdir()
+        return [figure["ratio"] for figure in json.loads(path.read_text())["figures"]]
+
+    outcomes = iter([1.0, None, 3.0])
+
+    def measure_both(_self, _case):
+        cpu_s = next(outcomes)
+        if cpu_s is None:
+            assert saved() == [0.25]
+            raise go_load.LoadFailed("create failed")
+        return {Kind.KVORUM: {"create CPU": cpu_s, "create CPU of raft": 0.5}, Kind.REFERENCE: {"create CPU": 4.0}}
+
+    monkeypatch.setattr(go_load, "build", lambda: None)
+    monkeypatch.setattr(ProductionBench, "measure_both", measure_both)
+    monkeypatch.setattr(sys, "argv", ["bench", "--case=production-mtls", "--no-plot", f"--output={tmp_path}"])
+    with pytest.raises(SystemExit, match="incomplete: production-mtls: create failed"):
+        bench.main()
+    assert saved() == [0.5]
+
+
+def test_any_etcd_binary(tmp_path):
+    binary = tmp_path / "other-name"
+    with pytest.raises(ValueError, match="cannot run etcd"):
+        use_etcd(str(binary))
+    with pytest.raises(ValueError, match="not an etcd server"):
+        use_etcd(sys.executable)
+    binary.symlink_to(reference_tool("etcd"))
+    assert use_etcd(str(binary)).startswith("etcd 3.")
+    assert reference_tool("etcd") == binary
+
+
+@pytest.mark.parametrize("flags", [[], ["--data"]], ids=["fsync", "fdatasync"])
+def test_a_child_s_sync_succeeds_no_earlier_than_the_delay(tmp_path, flags):
+    try:
+        with slow_syncs(0.1) as thread:
+            began = time.monotonic()
+            thread.submit(subprocess.run, ["sync", *flags, tmp_path], check=True, timeout=30).result()
+            assert time.monotonic() - began >= 0.1
+    except Unsupported as error:
+        pytest.skip(str(error))
+    subprocess.run(["sync", *flags, tmp_path], check=True, timeout=30)  # other threads have no filter
+
+
+def test_cpu_by_role_includes_children_that_have_exited():
+    before = processes.cpu_ns_by_role(os.getpid())
+    subprocess.run([sys.executable, "-c", "import time\nwhile time.process_time() < 0.2: pass"], check=True)
+    assert (processes.cpu_ns_by_role(os.getpid()) - before)["supervisor background"] > 0.1e9
+
+
+def test_hard_links_count_once(tmp_path):
+    (tmp_path / "a").write_bytes(bytes(range(256)) * 64)
+    (tmp_path / "b").hardlink_to(tmp_path / "a")
+    assert disk_bytes(tmp_path) == (tmp_path / "a").stat().st_blocks * 512
+
+
+@pytest.mark.parametrize("name", ALLOWED_GROWTH)
+@pytest.mark.parametrize(
+    ("values", "flat"),
+    [([1, 3, 6, 9, 9, 9, 9, 9, 9], True), ([9, 9, 9, 9, 9, 9, 9, 90, 9], True), ([1, 2, 3, 4, 5, 6, 7, 8, 9], False)],
+    ids=["warm-up", "spike", "leak"],
+)
+def test_soak_verdict(name, values, flat):
+    samples = [dict.fromkeys(ALLOWED_GROWTH, 1) | {name: value} for value in values]
+    assert [trend.name for trend in trends(samples) if not trend.flat] == ([] if flat else [name])
