@@ -9,15 +9,15 @@ import threading
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
 from statistics import pstdev
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, Call, Failed
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.metrics import read_metrics, total
-from kvorum.ctl.session import Session, connect, failed
+from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
 from kvorum.progress import Progress
 
 EXIT_NOT_EMPTY: Final = 3
@@ -31,7 +31,6 @@ SHARE: Final = 0.9
 
 WRITES_PER_PROCESS: Final = 2500
 TICK_S: Final = 0.005
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 METRICS_S: Final = 5.0
 
 MEMORY: Final = "process_resident_memory_bytes"
@@ -218,19 +217,8 @@ async def _written(all_shares: Sequence[Share]) -> tuple[Times, bool]:
 
         stop = get_context("spawn").Event()
 
-    def end() -> None:
-        stop.set()
-        for number in SIGNALS:  # another ends us at once: writes may wait for a cluster that is lost
-            signal.signal(number, signal.SIG_DFL)
-
-    loop = asyncio.get_running_loop()
-    for number in SIGNALS:
-        loop.add_signal_handler(number, end)
-    try:
+    with on_first_signal(stop.set):
         return await asyncio.to_thread(carry_out, all_shares, stop), not stop.is_set()
-    finally:
-        for number in SIGNALS:
-            loop.remove_signal_handler(number)
 
 
 def perf(call: Call) -> int:
@@ -240,7 +228,7 @@ def perf(call: Call) -> int:
 
 async def _perf(session: Session, load: Load, seconds: int) -> int:
     prefix: str = session.given["prefix"]
-    async with _client(session) as client:
+    async with open_client(session) as client:
         await _see_that_it_is_empty(client, prefix)
         times, _ = await _written(shares(session.access, prefix, load, seconds))
         await _tidy_up(session, client, prefix)
@@ -256,7 +244,7 @@ def datascale(call: Call) -> int:
 
 async def _datascale(session: Session, load: Load) -> int:
     prefix: str = session.given["prefix"]
-    async with _client(session) as client:
+    async with open_client(session) as client:
         await _see_that_it_is_empty(client, prefix)
         before = _memory(session, "before")
         session.write(
@@ -275,20 +263,6 @@ async def _datascale(session: Session, load: Load) -> int:
         return EXIT_FAILED
     session.write(f"PASS: Approximate system memory used : {(after - before) / MIB:.2f} MB.\n")
     return 0
-
-
-@asynccontextmanager
-async def _client(session: Session) -> AsyncIterator[AsyncClient]:
-    """Closed at the end; its errors end the command."""
-    session.check_format()
-    if not session.given["prefix"]:
-        raise Failed("--prefix must not be empty: what begins with it is deleted at the end", EXIT_BAD_ARGUMENTS)
-    try:
-        async with connect(AsyncClient, session.access) as client:
-            await session.log_in(client)
-            yield client
-    except EtcdError as error:
-        raise failed(error) from None
 
 
 async def _see_that_it_is_empty(client: AsyncClient, prefix: str) -> None:
@@ -311,7 +285,7 @@ def _memory(session: Session, when: str) -> float:
 
 async def _tidy_up(session: Session, client: AsyncClient, prefix: str) -> None:
     """Delete what was written, and give its space back if that is asked for."""
-    revision = (await client.delete(prefix=prefix)).revision
+    revision = await delete_in_batches(client, prefix, len(VALUE))
     if session.given["auto-compact"]:
         session.write(f"Compacting with revision {revision}\n")
         await client.compact(revision, physical=True)

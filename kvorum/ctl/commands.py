@@ -123,6 +123,22 @@ def _group(name: str, help: str, *commands: Command, flags: tuple[Flag, ...] = (
     return Command(name, help, commands=commands, flags=flags)
 
 
+_BENCHMARK: Final = (
+    number("total", "Number of requests.", 10_000),
+    number("clients", "Requests in flight.", 16),
+    number("connections", "Connections, spread over the endpoints; 0 is one per endpoint."),
+    number("rate", "Requests per second; 0 is unlimited."),
+    number("keys", "Number of distinct keys.", 1000),
+    number("value-size", "Bytes per value.", 256),
+    text("prefix", "Prefix of the temporary keys; each run appends a random ID.", "/kvorumctl-benchmark/"),
+)
+
+
+def _benchmark(name: str, help: str, *flags: Flag) -> Command:
+    run = "kvorum.ctl.subcommands.benchmark:benchmark"
+    return Command(name, help, run, flags=(*_BENCHMARK, *flags), formats=("simple", "json", "table"))
+
+
 _CONSISTENCY: Final = text(
     "consistency", "l: all that is acknowledged; s: what one member has.", "l", values=("l", "s")
 )
@@ -379,6 +395,23 @@ ROOT: Final = Command(
                     ("perf", "Write for a minute, and tell how long that took.", "/etcdctl-check-perf/"),
                     ("datascale", "Write many keys, and tell what memory they take.", "/etcdctl-check-datascale/"),
                 )
+            ),
+        ),
+        _group(
+            "benchmark",
+            "Measure throughput and latency, on temporary keys.",
+            _benchmark("put", "Measure puts."),
+            _benchmark(
+                "range",
+                "Measure reads of random keys.",
+                number("limit", "Keys per read.", 1),
+                text("consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")),
+            ),
+            _benchmark("txn", "Measure updates guarded by the key's revision, as Kubernetes sends them."),
+            _benchmark(
+                "watch",
+                "Measure the time from a put to its watch events.",
+                number("watchers", "Watchers that each receive every event.", 10),
             ),
         ),
         completion.command("kvorumctl"),

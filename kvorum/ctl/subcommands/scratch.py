@@ -1,0 +1,63 @@
+"""Shared by `check` and `benchmark`, which write temporary keys and must delete them even after a signal."""
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final
+
+from kvorum import AsyncClient, EtcdError
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Failed
+from kvorum.ctl.session import Session, connect, failed, raw
+from kvorum.progress import Progress
+from kvorum.ranges import end_of_prefix
+
+SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+BATCH_KEYS: Final = 1000
+BATCH_BYTES: Final = 4 << 20
+
+
+@asynccontextmanager
+async def open_client(session: Session, endpoint: str | None = None) -> AsyncIterator[AsyncClient]:
+    """A logged-in client for one endpoint, or for all. An EtcdError in the block fails the command."""
+    session.check_format()
+    if not session.given["prefix"]:
+        raise Failed("--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS)
+    try:
+        async with connect(AsyncClient, session.access | ({"endpoints": [endpoint]} if endpoint else {})) as client:
+            await session.log_in(client)
+            yield client
+    except EtcdError as error:
+        raise failed(error) from None
+
+
+@contextmanager
+def on_first_signal(stop: Callable[[], None]) -> Iterator[None]:
+    """SIGINT or SIGTERM calls `stop`. A second one kills the process, which may be waiting for a lost cluster."""
+
+    def handle() -> None:
+        stop()
+        for number in SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+
+    loop = asyncio.get_running_loop()
+    for number in SIGNALS:
+        loop.add_signal_handler(number, handle)
+    try:
+        yield
+    finally:
+        for number in SIGNALS:
+            loop.remove_signal_handler(number)
+
+
+async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) -> int:
+    """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
+    start, end = raw(prefix), end_of_prefix(raw(prefix))
+    limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
+    with Progress("deleting", 0) as progress:
+        while (page := await client.range(start=start, end=end, limit=limit, keys_only=True)).more:
+            progress.total = progress.total or page.count
+            following = page.items[-1].key + b"\0"
+            progress.advance((await client.delete(start=start, end=following)).count)
+            start = following
+    return (await client.delete(start=start, end=end)).revision
