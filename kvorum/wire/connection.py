@@ -109,8 +109,9 @@ class Connection(Charged):
         """The connection ended under the stream; it is already forgotten."""
         raise NotImplementedError
 
-    def _on_ping(self) -> None:
-        """A PING came and is acknowledged."""
+    def _on_ping(self, payload: bytes) -> None:
+        """Acknowledges a PING."""
+        self.out.append(frames.ping(payload, ack=True))
 
     def _on_pong(self, payload: bytes) -> None:
         """Our PING was acknowledged."""
@@ -485,8 +486,7 @@ class Connection(Charged):
         if flags & frames.ACK:
             self._on_pong(data[start:end])
         else:
-            self.out.append(frames.ping(data[start:end], ack=True))
-            self._on_ping()
+            self._on_ping(data[start:end])
 
     def _on_goaway_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:

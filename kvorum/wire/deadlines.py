@@ -4,6 +4,7 @@ A timer per call would cost 2 us and a callback object; a dict entry costs 0.2 u
 """
 
 import heapq
+from math import inf
 from typing import Any, Final
 
 SLOTS_PER_S: Final = 100
@@ -14,7 +15,7 @@ _STALE_SLOTS: Final = 1000  # abandoned entries of the heap that are put up with
 class Deadlines:
     """Which calls end when. Times are the loop's, in seconds; a call is any hashable object."""
 
-    __slots__ = ("_buckets", "_order", "_stale", "has_new")
+    __slots__ = ("_buckets", "_order", "_reported", "_stale", "has_new")
 
     def __init__(self) -> None:
         self._buckets: dict[int, dict[Any, Any]] = {}
@@ -22,8 +23,9 @@ class Deadlines:
         """A heap of slots; those whose bucket is gone are skipped, and swept out when they are many: a client that
         sets deadlines of hours to calls of microseconds leaves nothing behind."""
         self._stale = 0
+        self._reported = inf
         self.has_new = False
-        """Whether a slot was added since `next_at` was asked."""
+        """Whether a slot was added that is earlier than the last result of `next_at`."""
 
     def add(self, call: Any, owner: Any, now: float, timeout_s: float) -> int:
         """The slot of a call that may take `timeout_s` from now; it never ends early and at most 10 ms late."""
@@ -32,7 +34,8 @@ class Deadlines:
         if bucket is None:
             bucket = self._buckets[slot] = {}
             heapq.heappush(self._order, slot)
-            self.has_new = True
+            if slot < self._reported:
+                self.has_new = True
         bucket[call] = owner
         return slot
 
@@ -56,6 +59,7 @@ class Deadlines:
         order = self._order
         while order and order[0] not in self._buckets:
             heapq.heappop(order)
+        self._reported = order[0] if order else inf
         return order[0] / SLOTS_PER_S if order else None
 
     def expire(self, now: float) -> list[tuple[Any, Any]]:

@@ -162,8 +162,9 @@ class Sender:
         if not self.congested:
             self.credit = max(0, min(self._send_window, self.limits.turn_bytes) - spent)
             self._credit_given = self.credit + spent
-        self._serve_rounds()
-        self._call_writable()
+        if self.rounds or self._throttled:
+            self._serve_rounds()
+            self._call_writable()
         return True
 
     def _grant_stream(self, stream: Any, increment: int) -> bool:

@@ -92,7 +92,7 @@ class Decoder:
 
     `table_size_limit` is the SETTINGS_HEADER_TABLE_SIZE we told the peer; `list_size_limit` bounds the fields of one
     block, each counted with 32 octets of overhead as SETTINGS_MAX_HEADER_LIST_SIZE does; `varying` is the name of a
-    field that differs in most requests: its literal value is given apart and is not part of the key.
+    field that differs in most requests: its value is given apart and is not part of the key.
     """
 
     __slots__ = (
@@ -113,7 +113,8 @@ class Decoder:
         self._list_limit = list_size_limit
         self._table_limit = table_size_limit
         self._size_limit = table_size_limit
-        self._varying = varying
+        static_index = _STATIC_BY_NAME.get(varying or b"")
+        self._varying = varying if static_index is None else STATIC_TABLE[static_index - 1][0]
         self._entries = _STATIC_ENTRIES.copy()
         """By index, with 0x80 added as in the octet of an indexed field: the static table, then the newest first."""
         self._interned: dict[Field, HeaderField] = {}
@@ -121,7 +122,7 @@ class Decoder:
         self.changed = False
         """Whether the last block changed the table, so that other blocks no longer mean what they meant."""
         self.varying_value: bytes | None = None
-        """Value of the varying field, when the last block had it as a literal."""
+        """Value of the varying field in the last block."""
 
     @property
     def table_size(self) -> int:
@@ -133,9 +134,9 @@ class Decoder:
         self.changed = False
         self.varying_value = None
         entries = self._entries
+        varying = self._varying
         after = len(entries)
         key: list[HeaderField] = []
-        append = key.append
         pos = 0
         size = len(block)
         try:
@@ -147,7 +148,11 @@ class Decoder:
                         octet, pos = _integer(block, pos, octet)
                     if octet >= after:
                         raise HpackError("index past the table")
-                    append(entries[octet])
+                    entry = entries[octet]
+                    if entry.name is varying and self.varying_value is None:
+                        self.varying_value = entry.value
+                    else:
+                        key.append(entry)
                     continue
                 if octet >= 0x40:
                     if octet == 0x80:
@@ -171,14 +176,16 @@ class Decoder:
                     name = entries[index + 0x80].name
                 else:
                     name, pos = _string(block, pos)
+                    if name == varying:
+                        name = varying  # one object, so that names compare by identity
                 value, pos = _string(block, pos)
-                if name == self._varying and self.varying_value is None:
-                    # It will not come again: not worth interning, and no part of the key.
+                if name is varying and self.varying_value is None:
+                    # It rarely comes again: not worth interning, and no part of the key.
                     self.varying_value = value
                     entry = HeaderField(name, value)
                 else:
                     entry = self._intern(name, value)
-                    append(entry)
+                    key.append(entry)
                 if octet >= 0x40:
                     self._insert(entry)
                     after = len(entries)

@@ -16,6 +16,15 @@ _DRAIN_PING: Final = b"kv-drain"
 _SPENT_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
 _ALIVE_PING: Final = b"kv-alive"
 
+BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
+"""grpc-go measures the bandwidth-delay product with this PING, to size its windows. It sends the next one with the
+first DATA after each ACK, so immediate ACKs cost both sides a wakeup, a read and a write per response. The server
+therefore delays this ACK for BDP_DELAY_S, unless output is queued or BDP_SAMPLE_BYTES have been sent."""
+
+BDP_DELAY_S: Final = 5.0
+BDP_SAMPLE_BYTES: Final = 128 << 10
+"""The client sets its windows to twice the bytes that it received before the ACK."""
+
 
 class KeptConnection(Connection):
     """A server's connection, as far as time is concerned."""
@@ -23,6 +32,8 @@ class KeptConnection(Connection):
     __slots__ = (
         "_accepted_at",
         "_aged_id",
+        "_bdp_ack_due_at",
+        "_bdp_ack_due_bytes",
         "_drain_began_at",
         "_idle_since",
         "_last_ping_at",
@@ -46,6 +57,9 @@ class KeptConnection(Connection):
         self._last_ping_at = float("-inf")
         self._sent_at_ping = (0, 0)
         self._strikes = 0
+        self._bdp_ack_due_at = 0.0
+        self._bdp_ack_due_bytes = 0
+        """The `sent_data_bytes` at which a delayed ACK is due; 0 if none is delayed."""
         self._drain_began_at: float | None = None
 
     # For the shell.
@@ -55,6 +69,8 @@ class KeptConnection(Connection):
         if self.closed:
             return
         self.now = now
+        if now >= self._bdp_ack_due_at:
+            self._send_bdp_ack()
         self._aged_id = self._recent_id
         self._recent_id = self.last_peer_id
         limits = self.server_limits
@@ -118,7 +134,27 @@ class KeptConnection(Connection):
 
     # What the core calls.
 
-    def _on_ping(self) -> None:
+    def _on_ping(self, payload: bytes) -> None:
+        self._send_bdp_ack()
+        if payload == BDP_PING and not self.queued_bytes:
+            self._bdp_ack_due_at = self.now + BDP_DELAY_S
+            self._bdp_ack_due_bytes = self.sent_data_bytes + BDP_SAMPLE_BYTES
+        else:
+            super()._on_ping(payload)
+        self._count_ping()
+
+    def _grant_connection(self, increment: int) -> bool:
+        # The client sends an update per quarter of its window, which is often enough to check.
+        if self._bdp_ack_due_bytes and (self.queued_bytes or self.sent_data_bytes >= self._bdp_ack_due_bytes):
+            self._send_bdp_ack()
+        return super()._grant_connection(increment)
+
+    def _send_bdp_ack(self) -> None:
+        if self._bdp_ack_due_bytes:
+            self._bdp_ack_due_bytes = 0
+            self.out.append(frames.ping(BDP_PING, ack=True))
+
+    def _count_ping(self) -> None:
         """Keepalive enforcement: pings without work between them may come only so often."""
         least_gap = self.server_limits.keepalive_min_time_s
         if least_gap is None:

@@ -332,12 +332,17 @@ class GrpcProtocol(asyncio.Protocol):
         data = connection.take()
         if data:
             connection.shared.sent_bytes += len(data)
-            try:
-                sent = os.write(descriptor, data) if descriptor >= 0 else 0
-            except OSError:  # full, or broken: the transport meets it again, and knows what to do
-                sent = 0
-            if sent < len(data):
-                self._hand_over(data, sent)
+            if self._descriptor < 0:  # TLS
+                self._transport.write(data)
+                if connection.congested:
+                    self._check_backlog()
+            else:
+                try:
+                    sent = os.write(descriptor, data) if descriptor >= 0 else 0
+                except OSError:  # full, or broken: the transport meets it again, and knows what to do
+                    sent = 0
+                if sent < len(data):
+                    self._hand_over(data, sent)
         if connection.rounds and connection.unfinished:
             asyncio.get_running_loop().call_soon(self._next_turn)
         elif connection.closed or (connection.draining and connection.drained):

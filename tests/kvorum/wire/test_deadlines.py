@@ -22,6 +22,18 @@ def test_deadlines_in_slots() -> None:
     assert deadlines.expire(200.0) == []
 
 
+def test_only_an_earlier_deadline_needs_a_new_timer() -> None:
+    deadlines = Deadlines()
+    for timeout_s, is_earliest in ((5, True), (6, False), (4, True), (4.5, False)):
+        deadlines.add(timeout_s, "owner", 0.0, timeout_s)
+        assert deadlines.has_new == is_earliest
+        deadlines.next_at()
+    assert len(deadlines.expire(10.0)) == 4
+    assert deadlines.next_at() is None
+    deadlines.add("later", "owner", 10.0, 5)
+    assert deadlines.has_new
+
+
 def test_deadlines_leave_nothing_behind() -> None:
     deadlines = Deadlines()
     live = deadlines.add("live", "owner", 0.0, 60.0)

@@ -1,5 +1,7 @@
 """HPACK: the hpack package as the oracle in both directions, and what it must refuse."""
 
+import random
+
 import hpack as oracle
 import pytest
 from hypothesis import given, settings
@@ -112,6 +114,23 @@ def test_the_varying_field_is_apart_and_not_in_the_key() -> None:
         assert decoder.changed
     # One key for each time that (a, 1) was pushed out of the table and added again.
     assert len(keys) <= 3
+
+
+@pytest.mark.parametrize("varying", [b"grpc-timeout", b"date"])
+def test_the_varying_field_stays_out_of_the_key_however_it_is_encoded(varying: bytes) -> None:
+    """Calls that share a deadline repeat timeouts, which the encoder then sends as an index."""
+    chance = random.Random(1)
+    encoder = oracle.Encoder()
+    decoder = Decoder(1 << 20, varying=varying)
+    keys = set()
+    for number in range(1000):
+        others = [(b":path", chance.choice((b"/a", b"/b"))), (b"token", b"t" * 200)]
+        value = b"%dm" % (number // 3 + chance.randrange(3))
+        fields = [others[0], (varying, value, chance.random() < 0.1), others[1]]
+        key = decoder.decode(encoder.encode(fields, huffman=chance.random() < 0.5))
+        assert (decoder.fields(key), decoder.varying_value) == (others, value)
+        keys.add(key)
+    assert len(keys) == 2
 
 
 def test_an_entry_evicted_by_its_own_block_still_counts() -> None:
