@@ -40,7 +40,9 @@ MAX_SHARED: Final = 16
 def varint(number: int) -> bytes:
     """A base-128 varint (protobuf encoding); `number` is not negative."""
     if number < 0x80:
-        return bytes((number,))
+        return number.to_bytes()
+    if number < 0x4000:
+        return ((number & 0x7F) << 8 | 0x8000 | number >> 7).to_bytes(2)
     parts = bytearray()
     while number > 0x7F:
         parts.append(number & 0x7F | 0x80)
@@ -67,15 +69,20 @@ class Headers:
             tag + varint(number) for tag, number in ((b"\x08", cluster_id), (b"\x10", member_id)) if number
         )
         self._term = 0
-        self._term_field = b""
+        self._block = -1
+        self._before = self._after = b""
 
     def at(self, revision: int, term: int) -> bytes:
         """The header with a revision and the raft term."""
-        if term != self._term:
-            self._term = term
-            self._term_field = b"\x20" + varint(term)
-        header = self._identity + (b"\x18" + varint(revision) if revision else b"") + self._term_field
-        return b"\x0a" + varint(len(header)) + header
+        # The headers of 128 consecutive revisions differ in one byte.
+        if revision >> 7 == self._block and term == self._term:
+            return self._before + (revision & 0x7F | 0x80).to_bytes() + self._after
+        rest = (b"\x18" + varint(revision) if revision else b"") + (b"\x20" + varint(term) if term else b"")
+        start = b"\x0a" + varint(len(self._identity) + len(rest)) + self._identity
+        if revision >= 0x80:
+            self._block, self._term = revision >> 7, term
+            self._before, self._after = start + rest[:1], rest[2:]
+        return start + rest
 
 
 def canceled(header: bytes, id_field: bytes, reason: str) -> bytes:
@@ -130,8 +137,15 @@ class Reply:
         if framed is None:
             if len(self._framed) >= MAX_SHARED:
                 self._framed.clear()
-            framed = self._framed[id_field] = next(self.chunks((id_field,)))[0]
+            framed = self._framed[id_field] = self._frame(id_field)
         return framed
+
+    def _frame(self, id_field: bytes) -> bytes:
+        start = self.header + id_field
+        parts: list[bytes] = []
+        for tail in self.tails:
+            parts += (_PREFIX.pack(0, len(start) + len(tail)), start, tail)
+        return b"".join(parts)
 
     def chunks(self, id_fields: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:
         """The messages for watches whose id fields are equally long: (joined messages, how many watches), in order.
@@ -141,7 +155,7 @@ class Reply:
         """
         header = self.header
         size = len(header) + len(id_fields[0])
-        if self.pieces == 1:
+        if self.pieces == 1 and len(id_fields) > 1:
             tail = self.tails[0]
             prefix = _PREFIX.pack(0, size + len(tail)) + header
             between = tail + prefix
@@ -153,18 +167,8 @@ class Reply:
                 some = id_fields[at : at + step]
                 yield b"".join((prefix, between.join(some), tail)), len(some)
             return
-        prefixes = [_PREFIX.pack(0, size + len(tail)) + header for tail in self.tails]
         for id_field in id_fields:  # pieces of one reply must follow each other (WE15)
-            yield (
-                b"".join(
-                    [
-                        part
-                        for prefix, tail in zip(prefixes, self.tails, strict=True)
-                        for part in (prefix, id_field, tail)
-                    ]
-                ),
-                1,
-            )
+            yield self._frame(id_field), 1
 
 
 def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[bytes]:

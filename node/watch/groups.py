@@ -86,6 +86,15 @@ class Groups:
         if not matched:
             return []
         is_delete = change[0]
+        if len(matched) == 1 and len(matched[0]) == 1:  # one group: nothing to share
+            (group,) = matched[0].values()
+            if not group.skips[is_delete]:
+                outbox = group.front.outbox
+                if not outbox.has_room():
+                    return [group.front]
+                outbox.push(encode_events(revision, [group.number], 1, event_field(change, group.wants_prev)))
+                group.served = revision
+            return []
         has_prev = change[3] is not None
         # by (front, with previous value): the numbers of the groups that get the same bytes
         alike: dict[int, tuple[FrontWatches, list[Group]]] = {}

@@ -129,3 +129,12 @@ def test_the_pieces_of_a_reply_follow_each_other_for_each_watch() -> None:
         (2, True),
         (2, False),
     ]
+
+
+@pytest.mark.parametrize("first", [0, 2**14 - 200, 2**21 - 200, 2**63 - 400])
+def test_headers_of_consecutive_revisions(first: int) -> None:
+    headers = Headers(1, 2**63)
+    for number in range(first, first + 400):
+        for revision, term in ((number, number // 50), (number % 2, 1)):
+            header = ResponseHeader(cluster_id=1, member_id=2**63, revision=revision, raft_term=term)
+            assert headers.at(revision, term) == WatchResponse(header=header).SerializeToString()

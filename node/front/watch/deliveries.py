@@ -25,12 +25,19 @@ from kvorum.node.links.watches import (
 )
 from kvorum.timers import Timer
 from kvorum.watch_replies import Headers, Reply, split_events
+from kvorum.wire.routes import ReplyStream
+from kvorum.wire.server_calls import ServerStream
 
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """What the reference adds to the request limit for the overhead of gRPC (WE14)."""
 
 MAX_OWED_BYTES: Final = 64 << 20
 """Of replies kept for slow streams; beyond it the watch process is asked for the same events again."""
+
+READ_AHEAD_BYTES: Final = 6 << 20
+READ_AHEAD_STREAMS: Final = 4
+"""So many streams may each queue so much history before they pause. One slice of history exceeds the high-water mark,
+and a pause discards the next slice, which is already being read."""
 
 MIN_ENDED_TICKS: Final = 64
 
@@ -88,6 +95,7 @@ class Deliveries:
         self._groups: dict[int, SharedWatch] = {}
         self._asked: deque[tuple[Answered, Any]] = deque()
         self._items: list[bytes] = []
+        self._reading_ahead: set[ServerStream] = set()
         self._flush_armed = False
         self._ticks: list[tuple[float, int, Any]] = []
         self._tick_number = 0
@@ -245,8 +253,17 @@ class Deliveries:
                 reply = replies[fragment] = self._reply(header, events, number, fragment=fragment)
             self.events += number * len(registration.watches)
             given = registration.give(reply, served)
-            if given is not None or not registration.wire.writable:
+            if given is not None or not (registration.wire.writable or self._may_read_ahead(registration.wire)):
                 registration.stream.pause(given)
+
+    def _may_read_ahead(self, wire: ReplyStream) -> bool:
+        if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
+            return False
+        streams = {wire, *(one for one in self._reading_ahead if one.buffered_bytes)}
+        if len(streams) > READ_AHEAD_STREAMS:
+            return False
+        self._reading_ahead = streams
+        return True
 
     def _on_live(self, handle: int, group_number: int, next_revision: int) -> None:
         self.complete = next_revision - 1

@@ -1,0 +1,38 @@
+"""A few gRPC streams may queue several slices of history."""
+
+from kvorum import methods
+from kvorum.node.front.watch.deliveries import READ_AHEAD_BYTES, READ_AHEAD_STREAMS
+from kvorum.node.watch.catchup import SLICE_BYTES
+from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvorum.wire import frames
+from kvorum.wire.grpc import MessageReader
+from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
+from tests.node.watch.assembly import World
+
+
+def stalled_watch(world: World) -> ServerPeer:
+    peer = ServerPeer(streams={methods.WATCH: world.fronts[0].service.open}).started({frames.INITIAL_WINDOW_SIZE: 0})
+    create = WatchRequest(create_request=WatchCreateRequest(key=b"k", start_revision=1))
+    peer.feed(peer.headers(1, request_fields(methods.WATCH)), data(1, message(create.SerializeToString())))
+    world.run()
+    return peer
+
+
+def read_revisions(world: World, peer: ServerPeer) -> list[int]:
+    reader = MessageReader(1 << 30, gzip=False)
+    while output := peer.feed(frames.window_update(0, 1 << 18), frames.window_update(1, 1 << 18)):
+        reader.feed(b"".join(frame.payload for frame in output if frame.kind == frames.DATA))
+        world.run()
+    responses = map(WatchResponse.FromString, iter(reader.next, None))
+    return [event.kv.mod_revision for response in responses for event in response.events]
+
+
+def test_read_ahead_is_bounded_and_loses_nothing() -> None:
+    world = World()
+    revisions = [world.put(value=bytes(READ_AHEAD_BYTES // 50)) for _ in range(100)]
+    world.run()
+    *first, last = [stalled_watch(world) for _ in range(READ_AHEAD_STREAMS + 1)]
+    assert all(READ_AHEAD_BYTES <= peer.core.queued_bytes < READ_AHEAD_BYTES + 2 * SLICE_BYTES for peer in first)
+    assert last.core.queued_bytes < 2 * SLICE_BYTES
+    assert read_revisions(world, last) == read_revisions(world, first[0]) == revisions
+    assert stalled_watch(world).core.queued_bytes >= READ_AHEAD_BYTES, "a drained stream frees its slot"
