@@ -441,8 +441,9 @@ class Calls:
 
     def _observe(self, took_s: float, count: int, others: list[int]) -> None:
         """So many proposals were answered together. What the answers say is no matter here."""
-        for op in others:
-            self.request_s.of(REQUEST_TYPES[op], "true").observe(took_s)
+        if others:
+            for op in set(others):
+                self.request_s.of(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
         if count > len(others):
             self._put_s.observe(took_s, count - len(others))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -24,8 +24,13 @@ from kvorum.node.front.member import (
     identify,
     too_large,
 )
+from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+
+# Looking up a member of an enumeration is slow in Python 3.11.
+RANGE: Final = Op.RANGE
+TXN: Final = Op.TXN
 
 
 class RangeStreamCall:
@@ -106,7 +111,7 @@ def handlers(member: Member) -> dict[str, Handler]:
 
     def range_(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         # apply parses and checks it, and finds out whether it needs a read index: a read needs no second look here
-        calls.read(sink, token, Op.RANGE, message, DEFERRABLE, caller.user)
+        calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
 
     def logged(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
         """A method whose checked request is logged as it came."""
@@ -127,6 +132,9 @@ def handlers(member: Member) -> dict[str, Handler]:
         return handle
 
     def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        if guarded_put(message) and limits.max_txn_ops > 0 and not too_large(limits, message):
+            calls.propose(sink, token, TXN, message, caller.user)
+            return
         try:
             request = TxnRequest.FromString(message)
             check.check_txn(request, limits.max_txn_ops)
@@ -141,7 +149,7 @@ def handlers(member: Member) -> dict[str, Handler]:
             elif too_large(limits, message):
                 sink.fail(token, *errors.REQUEST_TOO_LARGE)
             else:
-                calls.propose(sink, token, Op.TXN, message, caller.user)
+                calls.propose(sink, token, TXN, message, caller.user)
 
     return {
         methods.RANGE: range_,

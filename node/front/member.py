@@ -45,7 +45,7 @@ def caller_of(user: bytes, needs_leader: bool) -> Caller:
 
 
 class Seen(NamedTuple):
-    """Metadata of a call that had a token. The wire has them once for all calls of a connection that say the same."""
+    """Metadata of an authenticated call. The wire has one object for all calls of a connection with equal metadata."""
 
     metadata: Mapping[str, tuple[str | bytes, ...]]
     """Kept, so that no others get their `id`."""
@@ -145,8 +145,8 @@ class Member:
     """Open streams whose clients asked for a leader with `hasleader` (likewise)."""
     requests_by_version: dict[tuple[str, str], int] = field(default_factory=dict)
     """Counts for etcd_server_client_requests_total: (client API version, kind of call) -> calls."""
-    seen: dict[int, Seen] = field(default_factory=dict)
-    """By the `id` of their metadata. While users are on, to read them anew at each call would take 3% of a get."""
+    seen: dict[tuple[int, str | None], Seen] = field(default_factory=dict)
+    """By the `id` of the metadata and the certificate's common name, so that a caller is identified only once."""
     stream_failures: dict[tuple[str, str], int] = field(
         default_factory=lambda: {(api, way): 0 for api in (WATCH, KEEP_ALIVE) for way in (RECEIVE, SEND)}
     )
@@ -210,7 +210,7 @@ def guarded(
             sink.fail(token, *errors.NOT_SUPPORTED_FOR_LEARNER)
             return
         if member.calls.with_users:
-            said = member.seen.get(id(head.metadata))
+            said = member.seen.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
             if (
                 said is not None
                 and said.epoch == member.tokens.epoch
@@ -229,21 +229,23 @@ def guarded(
                 HeldCall(member, handler, sink, token, caller, message)
             else:
                 known = caller_of(user, caller.needs_leader)
-                if caller.token is not None:
-                    _remember(member, head, known)
+                if user:
+                    _remember(member, head, sink, known)
                 handler(sink, token, known, message)
         else:
             metadata = head.metadata
-            if (member.knows_certificates or "token" in metadata or "authorization" in metadata) and identified(
-                caller, head, sink
-            ) is not caller:
-                sink = AskedAgain(member, sink, partial(handle, sink, token, head, message))
+            if (
+                (member.knows_certificates and getattr(sink, "peer_common_name", None))
+                or "token" in metadata
+                or "authorization" in metadata
+            ):
+                sink = AskedAgain(member, sink, handle, head, message)
             handler(sink, token, caller, message)
 
     return handle
 
 
-def _remember(member: Member, head: AnyHead, caller: Caller) -> None:
+def _remember(member: Member, head: AnyHead, sink: Sink, caller: Caller) -> None:
     """So that the next call with the same metadata need not be looked at."""
     version = head.metadata.get("client-api-version", ("unknown",))[0]
     if isinstance(version, str):
@@ -252,7 +254,8 @@ def _remember(member: Member, head: AnyHead, caller: Caller) -> None:
             label = ("other", "unary")
         if len(member.seen) >= MAX_SEEN:
             member.seen.clear()
-        member.seen[id(head.metadata)] = Seen(head.metadata, member.tokens.epoch, caller, label)
+        key = (id(head.metadata), getattr(sink, "peer_common_name", None))
+        member.seen[key] = Seen(head.metadata, member.tokens.epoch, caller, label)
 
 
 def admitted(member: Member, stream: Any, head: AnyHead) -> Caller | None:
@@ -322,18 +325,21 @@ class AskedAgain:
     When it is executed they may be on: then it is refused for want of a user, and made again with the one it names.
     """
 
-    def __init__(self, member: Member, sink: Any, ask: Callable[[], None]) -> None:
-        self._member = member
+    __slots__ = ("_call", "_sink", "reply")
+
+    def __init__(self, member: Member, sink: Any, handle: GuardedHandler, head: AnyHead, message: bytes) -> None:
         self._sink = sink
-        self._ask = ask
+        self._call = (member, handle, head, message)
+        self.reply = sink.reply  # every mTLS call passes here while authentication is disabled
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sink, name)
 
     def fail(self, token: int, code: int, text: str) -> None:
         """See Sink."""
-        if (code, text) == errors.USER_EMPTY and self._member.calls.with_users:
-            self._ask()
+        member, handle, head, message = self._call
+        if (code, text) == errors.USER_EMPTY and member.calls.with_users:
+            handle(self._sink, token, head, message)
         else:
             self._sink.fail(token, code, text)
 

@@ -261,6 +261,28 @@ def test_a15_calls_with_the_same_metadata_are_known_again(front: Front) -> None:
     assert front.sink.take() == [(5, *errors.INVALID_AUTH_TOKEN)] and not front.sent
 
 
+def test_equal_metadata_does_not_confuse_the_users_of_certificates(front: Front) -> None:
+    front.member.knows_certificates = True
+    head = Head({})
+    for name in ("ann", "bob", None) * 2:
+        front.unary[methods.PUT](ClientSink(name), 5, head, PUT.SerializeToString())
+        assert front.take()[1] == (pack_user(name, 0, Known.CERTIFICATE) if name else b"")
+
+
+def test_a_guarded_put_has_its_user_and_the_limits_of_any_txn(front: Front) -> None:
+    request = rpc.TxnRequest(
+        compare=[rpc.Compare(target=rpc.Compare.MOD, key=b"k", mod_revision=3)],
+        success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"k", value=b"v" * 100))],
+    )
+    front.call(methods.TXN, request, token="hers")
+    assert front.take() == (Op.TXN, ANN, request.SerializeToString())
+    limits = front.member.limits
+    for size_bytes, operations, error in ((100, 1, errors.REQUEST_TOO_LARGE), (1000, 0, errors.TOO_MANY_OPS)):
+        limits.max_request_bytes, limits.max_txn_ops = size_bytes, operations
+        front.call(methods.TXN, request, token="hers")
+        assert front.sink.take() == [(5, *error)] and not front.sent
+
+
 def test_what_is_kept_of_metadata_has_a_bound(front: Front) -> None:
     for _ in range(MAX_SEEN + 10):
         front.call(methods.PUT, rpc.PutRequest(key=b"k"), token="hers")
