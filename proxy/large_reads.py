@@ -71,8 +71,9 @@ class LargeReads:
 class BudgetedCall:
     """One unary call; the upstream calls it with the outcome."""
 
+    __slots__ = ("_caller", "_connection", "_has_slot", "_head", "_passage", "_reads", "_request", "_stream_id")
+
     path: ClassVar[str]
-    _has_slot = False
 
     def __init__(
         self,
@@ -91,6 +92,7 @@ class BudgetedCall:
         self._caller = caller
         self._request = request
         self._passage = passage
+        self._has_slot = False
 
     def send(self) -> None:
         """Forwards the request, now or in the client's turn."""
@@ -162,6 +164,8 @@ class BudgetedCall:
 
 
 class _Txn(BudgetedCall):
+    __slots__ = ()
+
     path = TXN
 
     def may_return_many_keys(self) -> bool:
@@ -173,6 +177,8 @@ class _Txn(BudgetedCall):
 
 
 class _DeleteRange(BudgetedCall):
+    __slots__ = ()
+
     path = DELETE_RANGE
 
     def may_return_many_keys(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -38,8 +39,13 @@ def header_revision(reply: bytes) -> int:
     first."""
     if len(reply) < 2 or reply[0] != 0x0A or reply[1] > 0x7F:
         return 0
+    return _revision_of(reply[2 : 2 + reply[1]])
+
+
+@lru_cache(16)  # all reads between two writes have the same header
+def _revision_of(header: bytes) -> int:
     try:
-        return ResponseHeader.FromString(reply[2 : 2 + reply[1]]).revision
+        return ResponseHeader.FromString(header).revision
     except DecodeError:
         return 0
 

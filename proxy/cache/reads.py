@@ -173,42 +173,43 @@ class CachedReads:
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
         call = _Range(self._reads, connection, stream_id, head, caller, request, passage)
-        call.learner, call.message = learner, message
-        if serializable and self._ordered:
-            call.seen = learner.cache.newest
+        call.learner, call.message, call.pieces = learner, message, None
+        call.seen = learner.cache.newest if serializable and self._ordered else 0
         call.send()
 
 
 class _Range(BudgetedCall):
     """A Range that a member answers."""
 
+    __slots__ = ("learner", "message", "pieces", "seen")
+
     path = RANGE
     learner: Learner
     message: bytes
     """The request as the client sent it."""
-    seen = 0
+    seen: int
     """A reply with a lower revision is stale."""
-    _pieces: ReplyPieces | None = None
+    pieces: ReplyPieces | None
 
     def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
         """See PIECEWISE_BYTES."""
         self._remember(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
-        self._pieces = ReplyPieces(self._passage)
+        self.pieces = ReplyPieces(self._passage)
         return self._consume
 
     def _consume(self, data: bytes | memoryview) -> None:
         if not self._has_slot:
             raise grpc.MessageFault(Code.CANCELLED, CANCELLED_TEXT)
-        assert self._pieces is not None
+        assert self.pieces is not None
         try:
-            self._pieces.feed(data)
+            self.pieces.feed(data)
         except ApiError as error:
             raise grpc.MessageFault(Code(error.status.code), error.status.message) from None
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
-        if self._pieces is not None:
-            pieces, self._pieces = self._pieces, None
+        if self.pieces is not None:
+            pieces, self.pieces = self.pieces, None
             if not self._has_slot:
                 self.defer()
                 return
