@@ -16,8 +16,9 @@ import zmq
 
 from kvorum.node.links.frames import Frame, Kind, pack, unpack
 
-DATAGRAM_BYTES: Final = 32 << 10
-"""Larger frames go through the queue: they are batches, for which a wake-up is nothing."""
+DATAGRAM_BYTES: Final = 120 << 10
+"""Larger frames go through the queue: they are batches, for which a wake-up is nothing. Each receive allocates this
+much, so it stays below the 128 KiB from which glibc maps memory."""
 
 MOST_FRAMES: Final = 256
 """Frames taken in at once, so that one turn stays short."""

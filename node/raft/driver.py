@@ -79,6 +79,7 @@ class Driver:
     `remotes` are the other members as far as they are known before the log tells who they are: a member that joins
     answers the leader there. `finish(why)` ends the member for good, `restart(why)` begins a new generation; nothing is
     to be called after them. `storage_error(now)` describes a stall of the WAL's disk, if there is one.
+    `call_soon` runs a callback after the other inputs that are ready, so that they share entries, messages and syncs.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Driver:
         restart: Callable[[str], None],
         indexes: SharedIndexes,
         storage_error: Callable[[float], str] = lambda _now: "",
+        call_soon: Callable[[Callable[[], None]], object] = lambda callback: callback(),
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -115,6 +117,7 @@ class Driver:
         self._finish = finish
         self._restart = restart
         self._storage_error = storage_error
+        self._call_soon = call_soon
         self._fronts = [Process.FRONT + i for i in range(config.front_workers)]
         self._request_timeout_s = config.request_timeout_s
         self._writer = LogWriter(log, disk, self._deliver, self._snapshot_recorded, now, logger)
@@ -156,7 +159,9 @@ class Driver:
         self._gate = CapabilityGate(
             member_id, transport.connected_since, self._forwards.ask_how_far, self._forwards.reject, now, logger
         )
-        self._proposer = Proposer(self._writer, self._delivery, transport, now, logger, self._forwards.refuse)
+        self._proposer = Proposer(
+            self._writer, self._delivery, transport, now, logger, self._forwards.refuse, self._leadership.is_quorum_near
+        )
         self._retention = Retention(
             config=config,
             links=links,
@@ -171,6 +176,9 @@ class Driver:
         )
         self._node: RawNode | None = None  # until apply said where it stands
         self._working = False
+        self._is_scheduled = False
+        self._proposed: list[Held] = []  # for the next `_work`
+        self._outgoing: list[Message] = []  # likewise
         self._over = False  # `finish` or `restart` was called
         self._installing = 0  # the index of the snapshot that the core wants in place of everything
         self._advances = config.initial_election_tick_advance
@@ -221,7 +229,7 @@ class Driver:
                 self._links.send_control(frame.sender, Kind.STATE, answer(frame, self.state()))
         if self._node is not None:
             self._delivery.send()  # there may be credit again
-            self._work()
+            self._work_soon()
 
     def on_data(self, frames: Sequence[Frame]) -> None:
         """What the fronts and apply want proposed, or carried to the leader."""
@@ -249,6 +257,10 @@ class Driver:
             else:
                 assert kind == Kind.FORWARD_REPLIES, f"raft got a frame of kind {kind}"
                 self._forwards.replies(frame.data[HEADER_BYTES:])
+        if self._node is not None and not self._writer.waits_inline:
+            self._proposed += fresh
+            self._work_soon()
+            return
         may_end = len(fresh) + done == len(frames) and self._leadership.granted
         is_done = True
         if fresh := self._gate.admit(fresh):
@@ -267,7 +279,6 @@ class Driver:
         node = self._node
         if node is None or self._over:
             return
-        proposed: list[Held] = []
         for message in messages:
             assert message.sender == sender or message.type in (MessageType.PROP, MessageType.READ_INDEX)
             if message.type is MessageType.PROP:
@@ -275,7 +286,7 @@ class Driver:
                     self._logger.warn("dropped a proposal that is none", sender=f"{sender:x}")
                 elif message.entries[0][2] == EntryType.NORMAL:
                     until = self._now() + self._request_timeout_s
-                    proposed += [Held(until, 0, entry[3]) for entry in message.entries]
+                    self._proposed += [Held(until, 0, entry[3]) for entry in message.entries]
                 else:
                     self._members.propose(node, message)
                 continue
@@ -285,9 +296,7 @@ class Driver:
                 node.step(message)
             except (PeerNotFound, ProposalDropped) as error:
                 self._logger.debug("dropped a message", sender=f"{sender:x}", type=message.type.name, error=repr(error))
-        if proposed and (proposed := self._gate.admit(proposed)):
-            self._proposer.propose(node, proposed)
-        self._work()
+        self._work_soon()
 
     def on_forward(self, sender: int, payload: bytes) -> None:
         """What another member's raft process sent beside the core's messages."""
@@ -301,6 +310,7 @@ class Driver:
         """What was sent last to `member` may be lost."""
         if self._node is not None:
             self._node.report_unreachable(member)
+            self._work_soon()
 
     def on_snapshot_sent(self, member: int, ok: bool) -> None:
         """What became of a snapshot for `member`."""
@@ -326,6 +336,7 @@ class Driver:
 
     def tick(self) -> None:
         """A heartbeat interval has passed."""
+        self._work()  # the WAL must have the entries before it gets a commit index that covers them
         node = self._node
         if node is None or self._over:
             return
@@ -384,6 +395,23 @@ class Driver:
             node.campaign()
             self._work()
 
+    def _work_soon(self) -> None:
+        if self._writer.waits_inline:
+            self._work()
+        elif not self._is_scheduled:
+            self._is_scheduled = True
+            self._call_soon(self._scheduled_work)
+
+    def _scheduled_work(self) -> None:
+        self._is_scheduled = False
+        self._work()
+        self._send_outgoing()
+
+    def _send_outgoing(self) -> None:
+        if self._outgoing:
+            outgoing, self._outgoing = self._outgoing, []
+            self._transport.send(outgoing)
+
     def _work(self) -> None:
         """Does what the core wants done, until it wants nothing."""
         node = self._node
@@ -391,6 +419,10 @@ class Driver:
             return
         self._working = True
         try:
+            if self._proposed or self._proposer.must_retry(node):
+                proposed, self._proposed = self._proposed, []
+                self._delivery.be_busy()
+                self._proposer.propose(node, self._gate.admit(proposed))
             self._members.propose_next(node)
             while node.has_ready() and not self._over:
                 self._do_ready(node)
@@ -415,7 +447,6 @@ class Driver:
         if len(committed) == 1 and not ready.entries and committed[0][2] == EntryType.NORMAL:
             self._delivery.hand_out(committed)  # whoever waits for it comes before the members that only hear of it
             committed = []
-        outgoing: list[Message] = []
         append = None
         for message in ready.messages:
             to = message.to
@@ -424,9 +455,8 @@ class Driver:
             elif message.type is MessageType.SNAP:
                 self._retention.send(message)
             else:
-                outgoing.append(message)
-        if outgoing:  # first: the followers' disks work beside this one's
-            self._transport.send(outgoing)
+                self._outgoing.append(message)
+        self._send_outgoing()  # first: the followers' disks work beside this one's
         if ready.read_states:
             for read in ready.read_states:
                 self._leadership.on_read_index(node, read.index, read.context)
@@ -444,7 +474,6 @@ class Driver:
         """What the core wanted on disk is there, and this may be said now."""
         node = self._node
         assert node is not None
-        outgoing: list[Message] = []
         for response in responses:
             if response.to == self._id:
                 try:
@@ -452,10 +481,11 @@ class Driver:
                 except PeerNotFound:  # its own acknowledgement, after it was removed
                     continue
             else:
-                outgoing.append(response)
-        if outgoing:
-            self._transport.send(outgoing)
-        self._work()
+                self._outgoing.append(response)
+        if self._over or self._writer.waits_inline:
+            self._send_outgoing()
+        if self._outgoing or not self._working:
+            self._work_soon()  # proposals that arrived during the sync leave with the acknowledgement
 
     def _say(self, level: LogLevel, text: str) -> None:
         if not text.endswith("missing from unstable log; ignoring"):  # part of every write that overlaps another

@@ -22,6 +22,10 @@ NEVER: Final = (1 << 64) - 1
 MAX_OWN_READS: Final = 64
 """Questions under way; without a quorum the oldest is forgotten."""
 
+NEAR_S: Final = 0.0015
+NEAR_MEMORY_S: Final = 60.0
+"""A quorum is near if it has recently confirmed the leader this fast. Slower samples show load rather than distance."""
+
 
 class Leadership:
     """What apply and the fronts were told last, and the grant of solo reads.
@@ -54,6 +58,11 @@ class Leadership:
         self.granted = False
         """Apply may answer reads on a grant."""
         self.leaders_seen = 0
+        self._near_until = 0.0
+
+    def is_quorum_near(self) -> bool:
+        """Whether the network round trip from this leader to a quorum is short."""
+        return self._now() < self._near_until
 
     def must_ask(self, node: RawNode) -> bool:
         """Whether it is not known yet how far this member must catch up, though there is a leader to ask."""
@@ -87,6 +96,8 @@ class Leadership:
         if self._catch_up_to is None:
             self._catch_up_to = index
         if node.leads and term == node.term and node.lead_transferee == NOBODY and not node.is_alone():
+            if self._now() - asked_at < NEAR_S:
+                self._near_until = asked_at + NEAR_MEMORY_S
             until = asked_at + self._lease_s
             self._links.send_control(Process.APPLY, Kind.LEADING, LEADING.pack(term, until))
 

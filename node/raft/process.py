@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from queue import SimpleQueue
 from typing import Final
 
 from kvorum import malloc
@@ -43,13 +45,18 @@ class LogThreads:
         self._log = log
         self._loop = loop
         self._logger = logger
-        self._syncs = ThreadPoolExecutor(1, "wal-sync")
+        # An executor's future, locks and semaphore would cost more than the hand-off itself.
+        self._syncs: SimpleQueue[Callable[[BaseException | None, float], None] | None] = SimpleQueue()
+        self._sync_thread = threading.Thread(target=self._run_syncs, name="wal-sync", daemon=True)
+        self._sync_thread.start()
         self._housekeeping = ThreadPoolExecutor(1, "wal")
 
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
         """See `Disk`. What `done` raises ends the process, as does a disk that cannot say that it keeps the log."""
+        self._syncs.put(done)
 
-        def sync() -> None:
+    def _run_syncs(self) -> None:
+        while (done := self._syncs.get()) is not None:
             error: BaseException | None = None
             began = time.monotonic()
             try:
@@ -57,8 +64,6 @@ class LogThreads:
             except BaseException as raised:
                 error = raised
             self._loop.call_soon_threadsafe(done, error, time.monotonic() - began)
-
-        self._syncs.submit(sync)
 
     def run(self, work: Callable[[], None]) -> None:
         """See `Disk`. A full disk is met again, and answered, by the next append."""
@@ -72,7 +77,8 @@ class LogThreads:
 
     def close(self) -> None:
         """Waits for what is under way."""
-        self._syncs.shutdown()
+        self._syncs.put(None)
+        self._sync_thread.join()
         self._housekeeping.shutdown()
 
 
@@ -173,6 +179,7 @@ class RaftProcess:
             restart=child.lifeline.restart,
             indexes=child.indexes,
             storage_error=watchdog.error,
+            call_soon=loop.call_soon,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s

@@ -29,6 +29,11 @@ AHEAD_BYTES: Final = 4096
 """A batch up to this size is executed while the disk writes it: its few clients wait for both. Of larger ones apply has
 one to execute while the next is written, and it should read for others meanwhile."""
 
+BATCH_WAIT_S: Final = 0.02
+BATCH_BYTES: Final = 512 << 10
+"""Proposals stop waiting for the previous entry's commit once that entry is this old (checked at each event or tick),
+or once they are this large."""
+
 
 class Proposer:
     """`refuse(process, first sequence, requests, status)` answers requests of this member that were not logged."""
@@ -41,6 +46,7 @@ class Proposer:
         now: Callable[[], float],
         logger: Logger,
         refuse: Callable[[int, int, int, Status], None],
+        is_quorum_near: Callable[[], bool],
     ) -> None:
         self._writer = writer
         self._delivery = delivery
@@ -49,6 +55,8 @@ class Proposer:
         self._logger = logger
         self._answer_refused = refuse
         self._held = Proposals()
+        self._is_quorum_near = is_quorum_near
+        self._batch_until = 0.0
 
     @property
     def holds_any(self) -> bool:
@@ -61,23 +69,34 @@ class Proposer:
 
     def must_retry(self, node: RawNode) -> bool:
         """Whether proposals wait that could be made now."""
-        return bool(self._held) and not self._writer.syncing and node.lead != NOBODY and node.lead_transferee == NOBODY
+        return bool(self._held) and node.lead != NOBODY and node.lead_transferee == NOBODY and not self._must_wait(node)
+
+    def _must_wait(self, node: RawNode) -> bool:
+        """A leader batches proposals while its previous entry is in flight: one larger entry costs every member less
+        than two, and carries the commit index along. Over slow links it waits for its own disk only. A follower waits
+        for a connection to the leader."""
+        if not node.leads:
+            return self._transport.connected_since(node.lead) is None
+        return self._writer.syncing or (
+            node.commit < node.last_index
+            and not self._writer.stalled
+            and self._held.held_bytes < BATCH_BYTES
+            and self._now() < self._batch_until
+            and self._is_quorum_near()
+        )
 
     def propose(self, node: RawNode | None, fresh: list[Held], *, ahead: bool = False) -> bool:
         """Proposes what waited and `fresh`, in this order, or lets it wait. Returns whether all of it is committed
         already, by a sole voter, so that the core wants nothing done for it.
 
         With `ahead` apply may be given it before the disk has it.
-
-        While the leader's disk is busy proposals wait for it: one larger entry costs every member less than two. What
-        cannot be sent to the leader now would be lost.
         """
         held = self._held
         if node is None or node.lead == NOBODY or node.lead_transferee != NOBODY:
             # What apply asks for of its own is right under this leader only: the next may have renewed the lease.
             self._hold([batch for batch in fresh if batch.sender != Process.APPLY])
             return False
-        if self._writer.syncing if node.leads else self._transport.connected_since(node.lead) is None:
+        if self._must_wait(node):
             self._hold(fresh)
             return False
         backlog_bytes = self._delivery.backlog_bytes
@@ -89,8 +108,8 @@ class Proposer:
             fresh = urgent
         elif held:
             fresh = [batch for batch in held.take(self._now()) if node.leads or batch.sender != Process.APPLY] + fresh
-            if not fresh:
-                return False
+        if not fresh:
+            return False
         data = [batch.data for batch in fresh]
         if self._writer.waits_inline and not self._writer.stalled:
             entries = node.stamp_alone(entries_of(data))
@@ -105,6 +124,7 @@ class Proposer:
         ):
             self._refuse(fresh, errors.NO_SPACE)
             return False
+        self._batch_until = self._now() + BATCH_WAIT_S
         try:
             node.propose(*entries_of(data))
         except ProposalDropped:

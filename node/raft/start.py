@@ -171,6 +171,7 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
         check_quorum=True,
         pre_vote=config.pre_vote,
         quiet_commits=True,
+        thrifty_reads=True,
         applies_at_once=True,
     )
 

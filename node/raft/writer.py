@@ -26,7 +26,7 @@ SLOW_SYNC_S: Final = 1.0
 FAST_SYNC_S: Final = 0.001
 SYNCS_KEPT: Final = 8
 LONGEST_WAIT_S: Final = 0.005
-SMALL_BYTES: Final = 4096
+SMALL_BYTES: Final = 256 << 10
 """The loop waits for a sync of no more than these if the disk can be fast, as the shortest of its last few syncs shows,
 and the last one did not keep others waiting for long. On a busy machine a sync takes longer than on an idle one, but
 the hand-over to a thread does so still more."""

@@ -411,6 +411,7 @@ class Generation:
             finish=self._finish,
             restart=self._restart,
             indexes=self.indexes,
+            call_soon=worker.post,
         )
         endpoint.handlers = driver
         snapshots.driver = driver

@@ -39,6 +39,7 @@ class RaftConfig:
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False  # the application makes sure that one is applied before the next
     step_down_on_removal: bool = False
+    thrifty_reads: bool = False  # a ReadIndex round involves no more members than a quorum needs: see `reads`
 
     def __post_init__(self) -> None:
         if not NOBODY < self.id < NO_LIMIT - 1:

@@ -216,6 +216,7 @@ def report_unreachable(raft: Raft, member: int) -> None:
     if progress.state is ProgressState.REPLICATE:
         progress.become_probe()
     raft.debug(f"{raft.id:x} failed to send message to {member:x} because it is unreachable [{progress}]")
+    reads.on_unreachable(raft, member)
 
 
 def report_snapshot(raft: Raft, member: int, *, failed: bool) -> None:

@@ -59,6 +59,7 @@ def switch_to(raft: Raft, membership: TrackedMembers) -> ConfState:
     """The configuration is another from now on; a leader acts upon it."""
     tracker = raft.tracker
     tracker.switch_to(membership)
+    raft.read_only.last_quorum = ()
     configuration = tracker.configuration
     raft.info(f"{raft.id:x} switched to configuration {configuration}")
     state = configuration.conf_state()

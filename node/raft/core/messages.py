@@ -142,7 +142,7 @@ class Message:
     | SNAP | snapshot |
     | HEARTBEAT, HEARTBEAT_RESP | commit; context: of the last read that waits for a quorum |
     | TRANSFER_LEADER | sender: who shall lead |
-    | READ_INDEX | entries: one whose data is the context; no term |
+    | READ_INDEX | entries: one whose data is the context; no term; log_term: the requester's term, or 0 |
     | READ_INDEX_RESP | index, entries: as in the request |
     | STORAGE_APPEND | entries, snapshot; term, vote, commit: the hard state, all 0 for none; responses |
     | STORAGE_APPEND_RESP | log_term, index: stable up to here; snapshot: installed |

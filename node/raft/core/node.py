@@ -215,8 +215,12 @@ class RawNode:
 
         A context is not used twice.
         """
+        raft = self._raft
         request: list[Entry] = [(0, 0, EntryType.NORMAL, context)]
-        dispatch.step(self._raft, Message(MessageType.READ_INDEX, entries=request))
+        if raft.config.thrifty_reads and raft.lead not in (NOBODY, raft.id):
+            raft.messages.append(Message(MessageType.READ_INDEX, raft.lead, raft.id, 0, raft.term, entries=request))
+        else:
+            dispatch.step(raft, Message(MessageType.READ_INDEX, entries=request))
 
     def report_unreachable(self, member: int) -> None:
         """The last message to `member` was not delivered."""

@@ -1,5 +1,6 @@
 """Reads that wait until a quorum has confirmed the leader (Raft thesis, section 6.4)."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from kvorum.node.raft.core.messages import Message
@@ -17,10 +18,12 @@ class PendingRead:
 class ReadOnlyQueue:
     """Pending reads by context, oldest first. A quorum for one is a quorum for all before it."""
 
-    __slots__ = ("_reads",)
+    __slots__ = ("_reads", "last_quorum")
 
     def __init__(self) -> None:
         self._reads: dict[bytes, PendingRead] = {}
+        self.last_quorum: Collection[int] = ()
+        """The members that get the next round's heartbeat; empty: all."""
 
     def __len__(self) -> int:
         return len(self._reads)

@@ -1,4 +1,13 @@
-"""Linearizable reads: at which index, and may this leader still say so (Raft thesis, section 6.4)."""
+"""Linearizable reads: at which index, and may this leader still say so (Raft thesis, section 6.4).
+
+The leader's commit index is safe for a read if each member of a quorum was still in the leader's term at some moment
+after the read began: no later leader can have been elected before the read. `thrifty_reads` gets that evidence with
+fewer messages, and uses no clock:
+
+- A follower's request carries the term that the follower had after its read began. If the follower and the leader are a
+  quorum, no heartbeat is needed. This holds for that read only: the request may be older than other pending reads.
+- Heartbeats go to the quorum that confirmed the last round. If one of them is silent, the next tick asks all members.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +43,32 @@ def acknowledged(raft: Raft, message: Message) -> None:
     context = message.context
     acks = raft.read_only.acknowledge(message.sender, context)
     if raft.tracker.vote_result(acks) is VoteResult.WON:
+        if raft.config.thrifty_reads:
+            raft.read_only.last_quorum = acks
         for read in raft.read_only.advance(context):
             _answer(raft, read.request, read.index)
+
+
+def on_unreachable(raft: Raft, member: int) -> None:
+    """Pending reads stop relying on `member`."""
+    reads = raft.read_only
+    if member in reads.last_quorum:
+        reads.last_quorum = ()
+        if reads:
+            replication.broadcast_heartbeat(raft, reads.last_context())
+
+
+def _is_confirmed_by_requester(raft: Raft, request: Message) -> bool:
+    return (
+        request.log_term == raft.term
+        and raft.tracker.vote_result({raft.id: True, request.sender: True}) is VoteResult.WON
+    )
 
 
 def _confirm(raft: Raft, message: Message) -> None:
     # While leadership is handed on, another member may be elected within this one's lease.
     leased = raft.config.read_only is ReadOnly.LEASE_BASED and raft.lead_transferee == NOBODY
-    if leased or raft.tracker.is_singleton(raft.id):
+    if leased or _is_confirmed_by_requester(raft, message) or raft.tracker.is_singleton(raft.id):
         _answer(raft, message, raft.raft_log.committed)
         return
     reads = raft.read_only
@@ -50,7 +77,7 @@ def _confirm(raft: Raft, message: Message) -> None:
         return
     context = reads.add(raft.raft_log.committed, message)
     reads.acknowledge(raft.id, context)
-    replication.broadcast_heartbeat(raft, context)
+    replication.broadcast_heartbeat(raft, context, reads.last_quorum)
 
 
 def _answer(raft: Raft, request: Message, index: int) -> None:

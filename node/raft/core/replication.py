@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from kvorum.node.raft.core.messages import QUIET, Entry, Message, MessageType, payload_bytes
 from kvorum.node.raft.core.progress import Progress, ProgressState
 from kvorum.node.raft.core.state import Raft
@@ -63,10 +65,11 @@ def broadcast_append(raft: Raft, *, for_commit: bool = False) -> None:
             send_append(raft, member, if_empty=True, for_commit=for_commit)
 
 
-def broadcast_heartbeat(raft: Raft, context: bytes) -> None:
-    """Ask everyone whether they still follow. The commit index goes only as far as the logs are known to match."""
+def broadcast_heartbeat(raft: Raft, context: bytes, only: Collection[int] = ()) -> None:
+    """Send a heartbeat to all members, or `only` to some. Its commit index goes as far as the logs are known to
+    match."""
     for member, progress in raft.tracker.progress.items():
-        if member != raft.id:
+        if member != raft.id and (not only or member in only):
             commit = min(progress.match, raft.raft_log.committed)
             raft.messages.append(
                 Message(MessageType.HEARTBEAT, member, raft.id, raft.term, commit=commit, context=context)

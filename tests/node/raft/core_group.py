@@ -88,6 +88,7 @@ class Group:
             step_down_on_removal=random.random() < 0.7,
             quiet_commits=random.random() < 0.7,
             applies_at_once=random.random() < 0.5,
+            thrifty_reads=seed % 3 > 0,
         )
         voters = random.sample(POOL, random.choice((1, 2, 3, 3, 3, 4, 5)))
         first = Snapshot(1, 1, ConfState(tuple(sorted(voters))))
