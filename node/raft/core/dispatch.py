@@ -85,13 +85,13 @@ def _appended(raft: Raft, message: Message) -> None:
 
 
 def _applied_entries(raft: Raft, message: Message) -> None:
-    applied(raft, message.entries)
+    applied(raft, message.entries, raft.raft_log.applying_size(message.entries))
 
 
-def applied(raft: Raft, entries: Sequence[Entry]) -> None:
-    """The application has applied them."""
+def applied(raft: Raft, entries: Sequence[Entry], size_bytes: int) -> None:
+    """The application has applied entries that counted as `size_bytes` when they were handed out."""
     if entries:
-        _applied_to(raft, entries[-1][1], raft.raft_log.applying_size(entries))
+        _applied_to(raft, entries[-1][1], size_bytes)
         leader.reduce_uncommitted(raft, entries)
 
 

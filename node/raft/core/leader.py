@@ -160,7 +160,7 @@ def _acknowledged(raft: Raft, message: Message, progress: Progress) -> None:
         replication.send_append(raft, member, if_empty=True, for_commit=True)
     if member == raft.id:
         return
-    while replication.send_append(raft, member, if_empty=False):
+    while progress.next <= raft.raft_log.last_index() and replication.send_append(raft, member, if_empty=False):
         pass
     if member == raft.lead_transferee and progress.match == raft.raft_log.last_index():
         raft.info(f"{raft.id:x} sent MsgTimeoutNow to {member:x} after received MsgAppResp")

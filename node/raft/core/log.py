@@ -99,9 +99,10 @@ class RaftLog:
         if self.term_of(index) != term:
             return None
         last = index + len(entries)
-        new = self._first_new(entries)
-        if new < len(entries):
-            self.append(entries[new:] if new else entries)
+        if entries:
+            new = 0 if index == self.last_index() else self._first_new(entries)
+            if new < len(entries):
+                self.append(entries[new:] if new else entries)
         self.commit_to(min(committed, last))
         return last
 
@@ -164,11 +165,12 @@ class RaftLog:
 
     def next_committed(self, *, allow_unstable: bool) -> list[Entry]:
         """The entries to be handed out to be applied."""
-        if not self.has_next_committed(allow_unstable=allow_unstable):
+        last = self.appliable_index(allow_unstable=allow_unstable)
+        if last <= self.applying or self._paused or self.unstable.snapshot is not None:
             return []
         room = self._max_applying_bytes - self.applying_bytes
         assert room > 0
-        return self.read(self.applying + 1, self.appliable_index(allow_unstable=allow_unstable) + 1, room)
+        return self.read(self.applying + 1, last + 1, room)
 
     def accept_applying(self, index: int, size_bytes: int, *, allow_unstable: bool) -> None:
         """Entries up to `index`, of this size on the wire, were handed out to be applied."""
@@ -176,9 +178,7 @@ class RaftLog:
         self.applying = index
         self.applying_bytes += size_bytes
         # Also when the next entry would not fit: else it would be handed out alone, whatever its size.
-        self._paused = self.applying_bytes >= self._max_applying_bytes or index < self.appliable_index(
-            allow_unstable=allow_unstable
-        )
+        self._paused = self.applying_bytes >= self._max_applying_bytes or (index < self.committed and index < self.appliable_index(allow_unstable=allow_unstable))
 
     def applying_size(self, entries: Sequence[Entry]) -> int:
         """What entries handed out count against the limit; nothing without one."""

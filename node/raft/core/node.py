@@ -314,21 +314,18 @@ class RawNode:
         self._raft.randomized_election_ticks = ticks
 
     def has_ready(self) -> bool:
-        """Whether anything is to be done. Asked more often than anything else: so no state is built to be compared."""
+        """Whether anything is to be done. Called most often of all, so cheap tests guard the calls."""
         raft = self._raft
         log = raft.raft_log
-        term, vote, commit = self._hard_state
-        lead, role = self._soft_state
+        if raft.messages or raft.messages_after_append or raft.read_states:
+            return True
+        unstable = log.unstable
         return bool(
-            raft.messages
-            or raft.messages_after_append
-            or log.committed != commit
-            or log.unstable.has_next_entries()
-            or log.has_next_committed(allow_unstable=self._allow_unstable)
-            or raft.read_states
-            or (raft.term != term or raft.vote != vote)
-            or log.unstable.next_snapshot() is not None
-            or (raft.lead != lead or raft.role is not role)
+            self._hard_state != (raft.term, raft.vote, log.committed)
+            or self._soft_state != (raft.lead, raft.role)
+            or (unstable.entries and unstable.has_next_entries())
+            or (log.applying < log.committed and log.has_next_committed(allow_unstable=self._allow_unstable))
+            or (unstable.snapshot is not None and not unstable.snapshot_in_progress)
         )
 
     def ready(self) -> Ready:
@@ -336,9 +333,15 @@ class RawNode:
         assert not self._on_advance, "two Readys without an advance between them"
         raft = self._raft
         log = raft.raft_log
-        entries = log.unstable.next_entries()
-        committed = log.next_committed(allow_unstable=self._allow_unstable)
-        snapshot = log.unstable.next_snapshot()
+        unstable = log.unstable
+        committed = log.next_committed(allow_unstable=self._allow_unstable) if log.applying < log.committed else []
+        entries: list[Entry] = []
+        snapshot = stable = None
+        if unstable.entries or unstable.snapshot is not None:
+            entries = unstable.next_entries()
+            snapshot = unstable.next_snapshot()
+            stable = self._stable(snapshot)
+            unstable.accept()
         messages, raft.messages = raft.messages, []
         responses, raft.messages_after_append = raft.messages_after_append, []
         read_states, raft.read_states = raft.read_states, []
@@ -350,10 +353,9 @@ class RawNode:
         must_sync = bool(entries)
         before = self._hard_state
         if before != (raft.term, raft.vote, log.committed):
-            hard_state = self._hard_state = raft.hard_state()
-            must_sync = must_sync or before[:2] != hard_state[:2]
+            hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)
+            must_sync = must_sync or before[0] != raft.term or before[1] != raft.vote
 
-        stable = self._stable(snapshot)
         if self._async:
             if must_sync or snapshot is not None or responses or (hard_state is not None and not self._applies_at_once):
                 term, vote, commit = hard_state or (0, 0, 0)
@@ -390,16 +392,15 @@ class RawNode:
                 self._on_advance.append(stable)
             if committed:
                 self._on_advance.append(self._applied(committed))
-        log.unstable.accept()
         if committed:
-            size = log.applying_size(committed)
+            size = 0 if self._applies_at_once and self._async else log.applying_size(committed)
             log.accept_applying(committed[-1][1], size, allow_unstable=self._allow_unstable)
         return Ready(soft_state, hard_state, read_states, entries, snapshot, committed, messages, must_sync)
 
     def applied(self, committed: Sequence[Entry]) -> None:
         """What the last Ready handed out counts as applied. Only with `applies_at_once`."""
         assert self._applies_at_once and self._async
-        dispatch.applied(self._raft, committed)
+        dispatch.applied(self._raft, committed, 0)
 
     def advance(self) -> None:
         """The last Ready is done: everything in it is on disk, applied and sent. Not with asynchronous writes."""
@@ -417,8 +418,8 @@ class RawNode:
         """
         raft = self._raft
         log_term = index = 0
-        if raft.raft_log.unstable.entries:
-            log_term, index = raft.raft_log.last()
+        if entries := raft.raft_log.unstable.entries:
+            log_term, index, _, _ = entries[-1]
         elif snapshot is None:
             return None
         return Message(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvorum.node.raft.core.messages import QUIET, Entry, Message, MessageType, payload_bytes
+from kvorum.node.raft.core.messages import NOBODY, QUIET, Entry, Message, MessageType, payload_bytes
 from kvorum.node.raft.core.progress import Progress, ProgressState
 from kvorum.node.raft.core.state import Raft
 
@@ -25,16 +25,17 @@ def send_append(raft: Raft, to: int, *, if_empty: bool, for_commit: bool = False
     entries: list[Entry] = []
     # With the window full an empty append still goes out, after each heartbeat's answer: were all that fill the
     # window lost, nothing else would bring the answer that frees it.
-    if progress.state is not ProgressState.REPLICATE or not progress.inflights.full():
-        entries = log.read_from(progress.next, raft.config.max_message_bytes)
+    last = log.last_index()
+    if previous < last and (progress.state is not ProgressState.REPLICATE or not progress.inflights.full()):
+        entries = log.read(previous + 1, last + 1, raft.config.max_message_bytes)
     if not entries and not if_empty:
         return False
     committed = log.committed
-    message = Message(MessageType.APP, to, raft.id, raft.term, previous_term, previous, committed, entries=entries)
+    message = Message(MessageType.APP, to, raft.id, raft.term, previous_term, previous, committed, NOBODY, entries)
     if for_commit and not entries and raft.config.quiet_commits and progress.state is ProgressState.REPLICATE:
         message.context = QUIET
     raft.messages.append(message)
-    progress.sent_entries(len(entries), payload_bytes(entries))
+    progress.sent_entries(len(entries), payload_bytes(entries) if entries else 0)
     progress.sent_commit = committed
     return True
 

@@ -79,9 +79,10 @@ def encode(messages: Sequence[Message]) -> list[bytes]:
         if snapshot is not None:
             _encode_snapshot(snapshot, parts)
         if entries:
-            pack = _ENTRY.pack
-            parts += [pack(term, index, len(data), type_) for term, index, type_, data in entries]
-            parts += [entry[3] for entry in entries]
+            for term, index, entry_type, data in entries:
+                append(_ENTRY.pack(term, index, len(data), entry_type))
+            for entry in entries:
+                append(entry[3])
     return parts
 
 
@@ -128,7 +129,7 @@ def decode(data: bytes) -> list[Message]:
         if entry_count:
             entries, at = _decode_entries(data, at, entry_count)
             if type_ == MessageType.APP and (
-                entries[0][1] != index + 1 or entries[-1][1] != index + entry_count or not _ascending(entries)
+                entries[0][1] != index + 1 or (entry_count > 1 and not _ascending(entries))
             ):
                 raise ValueError(f"entries that do not follow entry {index}")
         messages.append(
@@ -158,7 +159,7 @@ def _decode_entries(data: bytes, at: int, count: int) -> tuple[list[Entry], int]
     entries: list[Entry] = []
     append = entries.append
     start = body
-    for term, index, size, type_ in _ENTRY.iter_unpack(memoryview(data)[at:body]):
+    for term, index, size, type_ in _ENTRY.iter_unpack(data[at:body]):
         stop = start + size
         append((term, index, type_, data[start:stop]))
         start = stop

@@ -329,7 +329,7 @@ class Peer:
             self._drop(len(messages), stream)
             return
         parts = encode(messages)
-        size = sum([len(part) for part in parts])
+        size = sum(map(len, parts))
         if size > MESSAGE_BYTES:
             self._around.say(Level.ERROR, self.member, "a message is too large to be sent", size_bytes=size)
             self._drop(len(messages), None)

@@ -205,7 +205,8 @@ class WriteAheadLog:
 
     def term_of(self, index: int) -> int | None:
         """The term of an entry held, or of the one just before the first; None when the log does not know it."""
-        return self._entries.term_of(index)
+        entries = self._entries
+        return entries.last_term if index == entries.last_index else entries.term_of(index)
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None, *, begin_sync: bool = False) -> int:
         """Write entries and then the hard state, in one system call; on disk only after `sync`. With `begin_sync` the
@@ -294,8 +295,10 @@ class WriteAheadLog:
         if low <= entries.boundary_index:
             raise Compacted(f"entry {low} is not in the log, which begins at {entries.boundary_index + 1}")
         assert low < high <= entries.last_index + 1
-        result: list[Entry] = []
         cache = self._cache
+        if high == low + 1 and low >= cache.first_index:
+            return [cache[low]]
+        result: list[Entry] = []
         while low < high:
             if low >= cache.first_index:
                 entry = cache[low]
