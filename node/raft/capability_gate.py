@@ -87,7 +87,7 @@ class CapabilityGate:
         self._missing = []
         for capability in capabilities.CAPABILITIES:
             lacking = [(text, is_final) for text, names, is_final in others if capability.name not in names]
-            if lacking and capability.name not in in_use:
+            if lacking and capability.name not in in_use and (capability.ops or capability.record_flags):
                 members = ", ".join(text for text, _ in lacking)
                 message = f'kvorum: capability "{capability.name}" requires an upgrade of {members}'
                 is_final = any(is_final for _, is_final in lacking)

@@ -178,7 +178,9 @@ class RaftLog:
         self.applying = index
         self.applying_bytes += size_bytes
         # Also when the next entry would not fit: else it would be handed out alone, whatever its size.
-        self._paused = self.applying_bytes >= self._max_applying_bytes or (index < self.committed and index < self.appliable_index(allow_unstable=allow_unstable))
+        self._paused = self.applying_bytes >= self._max_applying_bytes or (
+            index < self.committed and index < self.appliable_index(allow_unstable=allow_unstable)
+        )
 
     def applying_size(self, entries: Sequence[Entry]) -> int:
         """What entries handed out count against the limit; nothing without one."""

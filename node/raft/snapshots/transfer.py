@@ -51,7 +51,7 @@ _PLACE: Final = struct.Struct("<B3xIQ")
 CHUNK_HEAD_BYTES: Final = _CHUNK.size
 
 _NAME: Final = re.compile(
-    r"CURRENT|IDENTITY|(MANIFEST|OPTIONS)-[0-9]{1,20}|[0-9]{1,20}\.(sst|log)|rocksdict-config\.json"
+    r"CURRENT|IDENTITY|(MANIFEST|OPTIONS)-[0-9]{1,20}|[0-9]{1,20}\.(sst|blob|log)|rocksdict-config\.json"
 )
 
 
