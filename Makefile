@@ -4,8 +4,11 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-# In the order of tests/conftest.py, which begins with the longest files.
-PARALLEL = --numprocesses=$(or $(JOBS),3) --dist=loadfile --no-loadscope-reorder
+# One worker runs the simulations at a low priority: see tests/scheduling.py.
+PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
+
+# Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts sim upgrade test-lowest clean help
 
@@ -32,9 +35,9 @@ run: $(VENV)/installed  ## a member on 127.0.0.1:2379, data in ./default.kvorum
 cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379, data in ./cluster.kvorum
 	exec $(BIN)/python -m ops.local_cluster $(ARGS)
 
-test: lint  ## the whole test suite, with lint and types; JOBS=3 files at a time
+test: lint  ## the whole test suite, with lint and types; JOBS=4 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
-	$(BIN)/python -m pytest $(PARALLEL) $(ARGS)
+	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
 test-fast: lint types  ## what starts no real processes and is not long, with lint and types
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not long' $(ARGS)

@@ -26,7 +26,7 @@ from loadtest import processes
 READY_MESSAGE = "ready to serve client requests"
 READY_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
-POLL_S = 0.005
+POLL_S, MAX_POLL_S = 0.005, 0.025
 # Below the range the kernel picks from for outgoing connections (32768 and up), so nobody takes a port by accident.
 FIRST_PORT, LAST_PORT = 20000, 29999
 COMPILED = Path(__file__).parents[1] / "__pycache__"
@@ -125,11 +125,13 @@ class Port:
 
 def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
     """Returns when `condition()` is true; raises TimeoutError that names `what` after `timeout_s`."""
-    deadline = time.monotonic() + timeout_s
+    began = time.monotonic()
     while not condition():
-        if time.monotonic() > deadline:
+        waited_s = time.monotonic() - began
+        if waited_s > timeout_s:
             raise TimeoutError(f"waited {timeout_s} s for: {what}")
-        time.sleep(POLL_S)
+        # Many conditions cost a request. Backing off adds at most 2 % to a long wait.
+        time.sleep(min(max(POLL_S, waited_s / 50), MAX_POLL_S))
 
 
 class Server:

@@ -1,5 +1,6 @@
 """What holds for all tests: the live and the long ones are marked, and a failure shows the logs of its servers."""
 
+import gc
 import os
 import random
 import signal
@@ -11,6 +12,7 @@ from hypothesis import HealthCheck, settings
 
 from loadtest.launcher import COMPILED
 from tests.live import is_live, is_long
+from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, seed
 from tests.servers import attach_logs
 
@@ -34,6 +36,10 @@ settings.load_profile("kvorum")
 SEED = seed("KVORUM_TEST_SEED")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(Worker() if hasattr(config, "workerinput") else Controller())
+
+
 def pytest_report_header() -> str:
     return f"KVORUM_TEST_SEED={SEED}"
 
@@ -43,15 +49,25 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{SEED} {item.nodeid}")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if is_live(item.path):
             item.add_marker(pytest.mark.live)
         if is_long(item.path):
             item.add_marker(pytest.mark.long)
-    if hasattr(config, "workerinput"):
-        # Workers take the next file in this order. The last ones are short, so that none waits for another's.
-        items.sort(key=lambda item: 0 if is_long(item.path) else 1 if is_live(item.path) else 2)
+
+
+def pytest_collection_finish() -> None:
+    """Every full garbage collection would otherwise spend 0.2 s on the modules and the collected tests."""
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Prints what tests have recorded with `record_property("hint", …)`."""
+    for report in terminalreporter.getreports("passed"):
+        if hint := dict(report.user_properties).get("hint"):
+            terminalreporter.write_line(f"hint: {hint}")
 
 
 @pytest.hookimpl(wrapper=True)

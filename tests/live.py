@@ -28,7 +28,8 @@ LONG = (
     "node/watch/test_registry_property.py",
     "proxy/watch/test_property.py",
 )
-"""Files and folders in `tests` whose simulations or random histories take long by design."""
+"""Files and folders in `tests` whose simulations or random histories take long by design. They run at a low
+priority (tests/scheduling.py), so they must have no deadline in real time."""
 
 
 @cache

@@ -4,14 +4,13 @@ import os
 import re
 import signal
 import subprocess
-import tempfile
 import threading
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from loadtest.launcher import Server, reference_tool, wait_until
+from loadtest.launcher import Server, reference_tool, server_environment, wait_until
 
 TIMEOUT_S = 30.0
 
@@ -26,9 +25,8 @@ class Said(NamedTuple):
 
 def environment() -> dict[str, str]:
     """Without settings of the tools; our own keeps its compiled modules, as where it is installed."""
-    others = ("ETCD_", "ETCDCTL_", "KVORUMCTL_", "PYTHONDONTWRITEBYTECODE")
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(others)}
-    return {**kept, "PYTHONPYCACHEPREFIX": f"{tempfile.gettempdir()}/kvorum-compiled-{os.getuid()}"}
+    tools = ("ETCDCTL_", "KVORUMCTL_")
+    return {name: value for name, value in server_environment().items() if not name.startswith(tools)}
 
 
 def command(server: Server, arguments: Sequence[str], program: Sequence[str] = ()) -> list[str]:

@@ -49,6 +49,8 @@ class Cluster:
         """Whether members that die may stay dead for a while."""
         self.trace: deque[str] = deque(maxlen=TRACE_LINES)
         self.members: dict[int, SimulatedMember] = {}
+        self.restarts_after_log_failure = False
+        """A member whose WAL fails restarts immediately, with its page cache intact."""
         self.crashes = 0
         self.probes = 0
         self.most_entries = 0
@@ -155,7 +157,8 @@ class Cluster:
         if isinstance(error, Broken):
             raise error
         if isinstance(error, LogFailed) or (process == "start" and isinstance(error, OSError | LogFull)):
-            self.crash(self.members[member], f"{process}: {error}")
+            power_lost, away_s = (False, 0.05) if self.restarts_after_log_failure else (None, None)
+            self.crash(self.members[member], f"{process}: {error}", power_lost=power_lost, away_s=away_s)
             return
         text = "".join(traceback.format_exception(error))
         raise Broken(f"member {member:x}: {process} failed: {text}") from error

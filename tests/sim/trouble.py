@@ -60,7 +60,9 @@ class Trouble:
         self._kinds = shape.sample(everything, shape.randint(3, len(everything)))
         self._theme = theme
         if theme is Theme.DISKS:
-            self._kinds = [self._failing_disk, self._failing_disk, self._crash, self._crash_all]
+            self._kinds = [self._failing_disk]
+            self._every_s = 1.0
+            cluster.restarts_after_log_failure = True
         if theme is Theme.POWER:
             self._kinds = [self._lose_power_during_a_sync]
             self._every_s = 0.4
@@ -223,7 +225,7 @@ class Trouble:
     def _lose_power(self, member: SimulatedMember) -> None:
         """What could only be read is gone."""
         if self._on and member.alive:
-            self._cluster.crash(member, "killed", power_lost=True)
+            self._cluster.crash(member, "killed", power_lost=True, away_s=0.05)
 
     # the network
 

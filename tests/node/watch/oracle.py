@@ -28,11 +28,13 @@ class Watch:
     compacted: int = 0
     progress: int = 0
     start_asked: int = 0
+    _expected: list[tuple[int, list[Event]]] = field(default_factory=list)
+    _modelled: int = 0
+    """How many of the store's revisions `_expected` covers."""
 
     def expected(self, world: World) -> list[tuple[int, list[Event]]]:
         """Every event it should get, from its start to the store's revision."""
-        revisions = []
-        for revision, changes in world.store.revisions:
+        for revision, changes in world.store.revisions[self._modelled :]:
             if revision < self.start:
                 continue
             events = []
@@ -43,8 +45,9 @@ class Watch:
                         event.prev_kv.CopyFrom(KeyValue.FromString(prev))
                     events.append(event)
             if events:
-                revisions.append((revision, events))
-        return revisions
+                self._expected.append((revision, events))
+        self._modelled = len(world.store.revisions)
+        return self._expected
 
     def check(self, world: World, up_to: int = 0) -> None:
         """What came is a beginning of what should; all of it up to a revision."""
