@@ -45,6 +45,9 @@ _unpack_message: Final = Struct(">IBIBI").unpack_from
 """The head of a DATA frame and the prefix of the message in it."""
 _MESSAGE_AT: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
 
+_COPIED_BYTES: Final = 256 << 10
+"""A larger reply is not copied behind its prefix, which gets a frame of its own."""
+
 
 class ServerConnection(KeptConnection):
     """One client's connection."""
@@ -140,6 +143,9 @@ class ServerConnection(KeptConnection):
             if not self.dirty:
                 self.dirty = True
                 self.wake(self)
+            return True
+        if size > _COPIED_BYTES and self.begin_reply(stream_id, len(message)):
+            self.reply_piece(stream_id, memoryview(message), True)
             return True
         self._drop_deadline(call)
         call.route.ok += 1
