@@ -140,6 +140,11 @@ class Channel:
             self._waiting.append(call)
             self._connect()
 
+    def gather(self) -> None:
+        """Optional, before sends that `flush` follows immediately: no other flush is scheduled for them."""
+        if self._protocol is not None:
+            self._protocol.connection.dirty = True
+
     def flush(self) -> None:
         """Write what calls have produced. Optional: it happens in the next turn of the loop anyway."""
         if self._protocol is not None:
