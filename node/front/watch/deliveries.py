@@ -253,7 +253,11 @@ class Deliveries:
                 reply = replies[fragment] = self._reply(header, events, number, fragment=fragment)
             self.events += number * len(registration.watches)
             given = registration.give(reply, served)
-            if given is not None or not (registration.wire.writable or self._may_read_ahead(registration.wire)):
+            if given is None and registration.wire.writable:
+                continue
+            if given is None and self._may_read_ahead(registration.wire):
+                registration.stream.delay_progress()
+            else:
                 registration.stream.pause(given)
 
     def _may_read_ahead(self, wire: ReplyStream) -> bool:

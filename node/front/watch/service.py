@@ -324,6 +324,10 @@ class WatchStream:
             self._send_progress(revision, 1)
         self._settle(subject[1])
 
+    def delay_progress(self) -> None:
+        """The stream is full: progress requests are answered once its watches have caught up (WP9)."""
+        self._was_paused = True
+
     def check_caught_up(self) -> None:
         """Sends the progress replies that a pause has delayed, if all watches are live again."""
         if self._was_paused and not self.parked and self.live == len(self.registrations):

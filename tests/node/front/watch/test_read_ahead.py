@@ -10,21 +10,25 @@ from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
 from tests.node.watch.assembly import World
 
 
-def stalled_watch(world: World) -> ServerPeer:
+def stalled_watch(world: World, *, runs: bool = True) -> ServerPeer:
     peer = ServerPeer(streams={methods.WATCH: world.fronts[0].service.open}).started({frames.INITIAL_WINDOW_SIZE: 0})
     create = WatchRequest(create_request=WatchCreateRequest(key=b"k", start_revision=1))
     peer.feed(peer.headers(1, request_fields(methods.WATCH)), data(1, message(create.SerializeToString())))
-    world.run()
+    if runs:
+        world.run()
     return peer
 
 
-def read_revisions(world: World, peer: ServerPeer) -> list[int]:
+def read_all(world: World, peer: ServerPeer) -> list[WatchResponse]:
     reader = MessageReader(1 << 30, gzip=False)
     while output := peer.feed(frames.window_update(0, 1 << 18), frames.window_update(1, 1 << 18)):
         reader.feed(b"".join(frame.payload for frame in output if frame.kind == frames.DATA))
         world.run()
-    responses = map(WatchResponse.FromString, iter(reader.next, None))
-    return [event.kv.mod_revision for response in responses for event in response.events]
+    return list(map(WatchResponse.FromString, iter(reader.next, None)))
+
+
+def read_revisions(world: World, peer: ServerPeer) -> list[int]:
+    return [event.kv.mod_revision for response in read_all(world, peer) for event in response.events]
 
 
 def test_read_ahead_is_bounded_and_loses_nothing() -> None:
@@ -36,3 +40,19 @@ def test_read_ahead_is_bounded_and_loses_nothing() -> None:
     assert last.core.queued_bytes < 2 * SLICE_BYTES
     assert read_revisions(world, last) == read_revisions(world, first[0]) == revisions
     assert stalled_watch(world).core.queued_bytes >= READ_AHEAD_BYTES, "a drained stream frees its slot"
+
+
+def test_a_progress_request_is_answered_after_the_history() -> None:
+    world = World()
+    revisions = [world.put(value=bytes(READ_AHEAD_BYTES // 50)) for _ in range(45)]
+    world.run()
+    peer = stalled_watch(world, runs=False)
+    for _ in range(4):
+        world.step_apply()
+        world.step_watch()
+        world.step_front()
+    assert 0 < peer.core.queued_bytes < 2 * SLICE_BYTES and not peer.core.streams[1].writable
+    peer.feed(data(1, message(WatchRequest(progress_request={}).SerializeToString())))
+    world.run()
+    last = read_all(world, peer)[-1]
+    assert (last.watch_id, last.header.revision) == (-1, revisions[-1])
