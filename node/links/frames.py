@@ -89,7 +89,7 @@ def unpack(data: bytes) -> Frame:
     """Reads a frame's header. The peers are processes of this member, so damage is a broken invariant."""
     sender, kind, number, start, end = HEADER.unpack_from(data)
     assert end - start == len(data) - HEADER_BYTES, "a frame between processes is not as long as it says"
-    return Frame(sender, kind, start, end, data, number)
+    return tuple.__new__(Frame, (sender, kind, start, end, data, number))  # skips the constructor written in Python
 
 
 APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's cursor; a MembershipState follows

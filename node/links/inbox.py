@@ -171,7 +171,7 @@ class BoundDatagrams:
 
     def has_more(self) -> bool:
         """See DatagramsIn."""
-        return bool(self._poll.poll(0))
+        return bool(self._poll.poll(0, 1))
 
     def close(self) -> None:
         """See DatagramsIn."""

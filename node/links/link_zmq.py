@@ -28,6 +28,8 @@ RECONNECT_MS: Final = 5
 CREDITED: Final = frozenset({Kind.ENTRIES, Kind.AHEAD, Kind.REPLIES, Kind.PIECES, Kind.EVENTS, Kind.DELIVERIES})
 """The streams that flow by credit; in all others the sender bounds what it has under way itself."""
 
+MAX_EVENTS: Final = 5
+"""The descriptors of a `BlockingReader`. By default each poll would allocate room for 1,023."""
 
 DATAGRAMS: Final = "g"
 """Ends the name of the socket that takes an inbox's datagrams."""
@@ -216,19 +218,18 @@ class BlockingReader:
         for descriptor in (*links.control_fds, *links.data_fds, self._lifeline_fd):
             self._poll.register(descriptor, select.EPOLLIN)
         self._is_first = True
-        self._data_alone = [links.data_fds.datagrams]
 
     def wait(self, patience_s: float) -> Arrivals | None:
         """What has arrived, waiting up to `patience_s` for it; None when the supervisor said stop."""
         links = self._links
         is_first, self._is_first = self._is_first, False  # no descriptor may tell of what came before it was watched
         data_left = is_first or links.data_left
-        ready = [descriptor for descriptor, _ in self._poll.poll(0 if data_left else patience_s)]
-        if not data_left and ready == self._data_alone:
-            return Arrivals([], links.receive(queued=False))
+        ready = dict(self._poll.poll(0 if data_left else patience_s, MAX_EVENTS))
         if self._lifeline_fd in ready and self._lifeline.stop_requested():
             return None
-        return Arrivals(
-            links.receive_control(queued=is_first or links.control_fds.queue in ready),
-            links.receive(queued=data_left or links.data_fds.queue in ready),
-        )
+        datagrams, queue = links.control_fds
+        queued = is_first or queue in ready
+        control = links.receive_control(queued=queued) if queued or datagrams in ready else []
+        datagrams, queue = links.data_fds
+        queued = data_left or queue in ready
+        return Arrivals(control, links.receive(queued=queued) if queued or datagrams in ready else [])

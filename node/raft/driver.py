@@ -19,6 +19,7 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.raft import changes
+from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.capability_gate import CapabilityGate
 from kvorum.node.raft.core import (
     APPEND_THREAD,
@@ -47,6 +48,7 @@ from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import Disk, LogWriter
 from kvorum.pb.internal_pb2 import MembershipState
+from kvorum.timers import CallLater, CallSoon
 
 LEVELS: Final = {
     LogLevel.DEBUG: Level.DEBUG,
@@ -101,7 +103,9 @@ class Driver:
         restart: Callable[[str], None],
         indexes: SharedIndexes,
         storage_error: Callable[[float], str] = lambda _now: "",
-        call_soon: Callable[[Callable[[], None]], object] = lambda callback: callback(),
+        call_soon: CallSoon = lambda callback: callback(),
+        call_later: CallLater | None = None,
+        is_cpu_short: Callable[[], bool] = lambda: False,
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -159,8 +163,9 @@ class Driver:
         self._gate = CapabilityGate(
             member_id, transport.connected_since, self._forwards.ask_how_far, self._forwards.reject, now, logger
         )
+        self._batching = Batching(now, self._leadership.is_quorum_near, is_cpu_short, call_later, self._work_soon)
         self._proposer = Proposer(
-            self._writer, self._delivery, transport, now, logger, self._forwards.refuse, self._leadership.is_quorum_near
+            self._writer, self._delivery, transport, now, logger, self._forwards.refuse, self._batching
         )
         self._retention = Retention(
             config=config,
@@ -444,8 +449,13 @@ class Driver:
     def _do_ready(self, node: RawNode) -> None:
         ready = node.ready()
         committed = ready.committed
-        if len(committed) == 1 and not ready.entries and committed[0][2] == EntryType.NORMAL:
-            self._delivery.hand_out(committed)  # whoever waits for it comes before the members that only hear of it
+        origins = self._batching.origins if node.leads else None
+        if committed and origins:
+            self._proposer.on_commit(node.commit)
+        # Members whose clients wait come first, be it this one or a follower.
+        is_awaited = not origins or self._id in origins
+        if len(committed) == 1 and is_awaited and not ready.entries and committed[0][2] == EntryType.NORMAL:
+            self._delivery.hand_out(committed)
             committed = []
         append = None
         for message in ready.messages:
@@ -456,6 +466,8 @@ class Driver:
                 self._retention.send(message)
             else:
                 self._outgoing.append(message)
+        if origins and len(self._outgoing) > 1 and self._outgoing[0].to not in origins:
+            self._outgoing.sort(key=lambda message: message.to not in origins)
         self._send_outgoing()  # first: the followers' disks work beside this one's
         if ready.read_states:
             for read in ready.read_states:

@@ -23,7 +23,7 @@ MAX_OWN_READS: Final = 64
 """Questions under way; without a quorum the oldest is forgotten."""
 
 NEAR_S: Final = 0.0015
-NEAR_MEMORY_S: Final = 60.0
+NEAR_MEMORY_S: Final = 600.0
 """A quorum is near if it has recently confirmed the leader this fast. Slower samples show load rather than distance."""
 
 

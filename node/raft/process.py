@@ -20,6 +20,7 @@ from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
+from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
@@ -180,6 +181,8 @@ class RaftProcess:
             indexes=child.indexes,
             storage_error=watchdog.error,
             call_soon=loop.call_soon,
+            call_later=loop.call_later,
+            is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s

@@ -7,7 +7,7 @@ request timeout that its outcome is unknown. One that is still here was given to
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 ENTRY_BYTES: Final = 1 << 20
@@ -34,6 +34,9 @@ class Proposals:
 
     def __len__(self) -> int:
         return len(self._held)
+
+    def __iter__(self) -> Iterator[Held]:
+        return iter(self._held)
 
     def hold(self, batch: Held) -> bool:
         """Keeps a batch; False when too much waits already."""

@@ -10,6 +10,7 @@ from kvorum.errors import Status
 from kvorum.log import Logger
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import batches, is_urgent
+from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NOBODY, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.proposals import Held, Proposals, entries_of
@@ -29,11 +30,6 @@ AHEAD_BYTES: Final = 4096
 """A batch up to this size is executed while the disk writes it: its few clients wait for both. Of larger ones apply has
 one to execute while the next is written, and it should read for others meanwhile."""
 
-BATCH_WAIT_S: Final = 0.02
-BATCH_BYTES: Final = 512 << 10
-"""Proposals stop waiting for the previous entry's commit once that entry is this old (checked at each event or tick),
-or once they are this large."""
-
 
 class Proposer:
     """`refuse(process, first sequence, requests, status)` answers requests of this member that were not logged."""
@@ -46,7 +42,7 @@ class Proposer:
         now: Callable[[], float],
         logger: Logger,
         refuse: Callable[[int, int, int, Status], None],
-        is_quorum_near: Callable[[], bool],
+        batching: Batching,
     ) -> None:
         self._writer = writer
         self._delivery = delivery
@@ -55,8 +51,7 @@ class Proposer:
         self._logger = logger
         self._answer_refused = refuse
         self._held = Proposals()
-        self._is_quorum_near = is_quorum_near
-        self._batch_until = 0.0
+        self._batching = batching
 
     @property
     def holds_any(self) -> bool:
@@ -69,21 +64,25 @@ class Proposer:
 
     def must_retry(self, node: RawNode) -> bool:
         """Whether proposals wait that could be made now."""
-        return bool(self._held) and node.lead != NOBODY and node.lead_transferee == NOBODY and not self._must_wait(node)
+        return (
+            self._held.held_bytes > 0
+            and node.lead != NOBODY
+            and node.lead_transferee == NOBODY
+            and not self._must_wait(node)
+        )
 
     def _must_wait(self, node: RawNode) -> bool:
-        """A leader batches proposals while its previous entry is in flight: one larger entry costs every member less
-        than two, and carries the commit index along. Over slow links it waits for its own disk only. A follower waits
-        for a connection to the leader."""
+        """A leader waits for its disk and for a larger batch, a follower for a connection to the leader."""
         if not node.leads:
             return self._transport.connected_since(node.lead) is None
-        return self._writer.syncing or (
-            node.commit < node.last_index
-            and not self._writer.stalled
-            and self._held.held_bytes < BATCH_BYTES
-            and self._now() < self._batch_until
-            and self._is_quorum_near()
-        )
+        writer = self._writer
+        if writer.syncing:
+            return True
+        return not (writer.waits_inline or writer.stalled) and self._batching.must_wait(node.commit, self._held)
+
+    def on_commit(self, commit: int) -> None:
+        """The leader's commit index has advanced."""
+        self._batching.on_commit(commit, self._held)
 
     def propose(self, node: RawNode | None, fresh: list[Held], *, ahead: bool = False) -> bool:
         """Proposes what waited and `fresh`, in this order, or lets it wait. Returns whether all of it is committed
@@ -124,11 +123,13 @@ class Proposer:
         ):
             self._refuse(fresh, errors.NO_SPACE)
             return False
-        self._batch_until = self._now() + BATCH_WAIT_S
         try:
             node.propose(*entries_of(data))
         except ProposalDropped:
             self._hold(fresh)
+        else:
+            if node.leads:
+                self._batching.on_proposed(node.last_index, fresh)
         return False
 
     def _commit_alone(self, node: RawNode, entries: list[Entry], proposed: Sequence[Held], *, ahead: bool) -> None:

@@ -412,6 +412,8 @@ class Generation:
             restart=self._restart,
             indexes=self.indexes,
             call_soon=worker.post,
+            call_later=worker.later,
+            is_cpu_short=lambda: self.incarnation % 2 == 0,
         )
         endpoint.handlers = driver
         snapshots.driver = driver

@@ -81,11 +81,6 @@ class RaftLog:
             return entries
         return limited(entries + unstable.entries[: high - offset], max_bytes)
 
-    def read_from(self, low: int, max_bytes: int) -> list[Entry]:
-        """Entries from `low` on, which must not be compacted; none when `low` lies behind the log."""
-        high = self.last_index() + 1
-        return self.read(low, high, max_bytes) if low < high else []
-
     def append(self, entries: list[Entry]) -> None:
         """Add entries, replacing what follows the first one's index; never what is committed."""
         assert entries[0][1] > self.committed, f"entry {entries[0][1]} is behind commit index {self.committed}"

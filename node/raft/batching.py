@@ -1,0 +1,96 @@
+"""Group commit: how long a leader delays proposals so that they share a log entry.
+
+An entry costs every member messages, a WAL sync and wake-ups, almost regardless of its size. So proposals wait
+
+- for the commit of the entry in flight, if the quorum is near. Over slow links entries are pipelined instead.
+- after that commit, for the next requests of that entry's clients, but only while the leader is short of CPU. Then the
+  saved work shortens latency by more than the delay adds. A single sequential client never waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from kvorum.node.links.requests import batches
+from kvorum.node.raft.proposals import Held, Proposals
+from kvorum.timers import CallLater, Timer
+
+IN_FLIGHT_S: Final = 0.02
+"""Proposals do not wait behind an older entry. This is checked at each event and tick."""
+
+FULL_BYTES: Final = 512 << 10
+"""A batch of this size never waits."""
+
+LINGER_COMMITS: Final = 2
+MAX_LINGER_S: Final = 0.006
+"""The delay after a commit: a multiple of the time that the commit took, and its limit."""
+
+ENOUGH_REQUESTS: Final = 32
+"""A batch of this many requests does not linger: the entry's fixed cost is already a small share."""
+
+
+class Batching:
+    """`wake` is called when a delay has expired. Without `call_later` proposals never linger."""
+
+    def __init__(
+        self,
+        now: Callable[[], float],
+        is_quorum_near: Callable[[], bool],
+        is_cpu_short: Callable[[], bool],
+        call_later: CallLater | None,
+        wake: Callable[[], None],
+    ) -> None:
+        self._now = now
+        self._is_quorum_near = is_quorum_near
+        self._is_cpu_short = is_cpu_short
+        self._call_later = call_later
+        self._wake = wake
+        self._index = 0  # of the entry in flight; 0 if there is none
+        self._proposed_at = 0.0
+        self._requests = 0
+        self._timer: Timer | None = None
+        self.origins: set[int] = set()
+        """The members whose clients wait for the last entry."""
+
+    def on_proposed(self, index: int, proposals: Sequence[Held]) -> None:
+        """The leader appended these proposals, up to entry `index`."""
+        self._index = index
+        self._proposed_at = self._now()
+        self._requests = 0
+        self.origins = set()
+        for proposal in proposals:
+            for batch in batches(proposal.data):
+                self._requests += batch.size
+                self.origins.add(batch.member)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def on_commit(self, commit: int, held: Proposals) -> None:
+        """Starts to linger if the entry in flight is now committed, and waiting pays."""
+        if not 0 < self._index <= commit:
+            return
+        self._index = 0
+        if held:
+            self._requests += _count(held)
+        if self._requests > 1 and self._call_later is not None and self._is_cpu_short():
+            delay_s = min(LINGER_COMMITS * (self._now() - self._proposed_at), MAX_LINGER_S)
+            self._timer = self._call_later(delay_s, self._expire)
+
+    def must_wait(self, commit: int, held: Proposals) -> bool:
+        """Whether the leader should keep holding proposals."""
+        self.on_commit(commit, held)
+        if held.held_bytes >= FULL_BYTES:
+            return False
+        if self._index:
+            return self._now() - self._proposed_at < IN_FLIGHT_S and self._is_quorum_near()
+        return self._timer is not None and _count(held) < min(self._requests, ENOUGH_REQUESTS)
+
+    def _expire(self) -> None:
+        self._timer = None
+        self._wake()
+
+
+def _count(proposals: Iterable[Held]) -> int:
+    return sum([batch.size for proposal in proposals for batch in batches(proposal.data)])
