@@ -22,11 +22,11 @@ IN_FLIGHT_S: Final = 0.02
 FULL_BYTES: Final = 512 << 10
 """A batch of this size never waits."""
 
-LINGER_COMMITS: Final = 2
-MAX_LINGER_S: Final = 0.006
+LINGER_COMMITS: Final = 3
+MAX_LINGER_S: Final = 0.008
 """The delay after a commit: a multiple of the time that the commit took, and its limit."""
 
-ENOUGH_REQUESTS: Final = 32
+ENOUGH_REQUESTS: Final = 64
 """A batch of this many requests does not linger: the entry's fixed cost is already a small share."""
 
 

@@ -77,6 +77,8 @@ def is_proposal(entries: Sequence[Entry]) -> bool:
 
     What the requests say is not looked at: members trust each other so far, and TLS makes sure who they are.
     """
+    if len(entries) == 1 and entries[0][2] == EntryType.NORMAL:
+        return are_batches(entries[0][3])
     types = {entry[2] for entry in entries}
     if types == {EntryType.NORMAL}:
         return all(are_batches(entry[3]) for entry in entries)

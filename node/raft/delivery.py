@@ -122,7 +122,7 @@ class Delivery:
 
     def send(self, fresh: list[Entry] | None = None) -> None:
         """Sends what apply has credit for; `fresh` need not be read back."""
-        if self._stopped:
+        if self._stopped or self._sent == self.handed:
             return
         links = self._links
         outlet = links.outlet(*_TO_APPLY)

@@ -1,7 +1,7 @@
 """What a member's raft process does, without its sockets, its clock and its disk's thread: the simulator runs this too.
 
 Inputs are the frames of the member's other processes, the messages of the other members, the ticks of the clock and
-the ends of disk writes. Each input ends in `_work`, which does what the consensus core wants done.
+the ends of disk writes. Each input leads to `_work`, which does what the consensus core wants done.
 """
 
 from __future__ import annotations

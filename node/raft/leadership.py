@@ -107,6 +107,8 @@ class Leadership:
         before = self._told
         if before is None and lead == NOBODY:
             return False
+        if before == (node.term, lead, self._catch_up_to, False) and len(node.progress) > 1:
+            return False
         solo = node.leads and handed >= self._grant_from and node.is_alone() and node.committed_in_term
         if solo and not self.granted and self._catch_up_to is not None:
             # another voter, gone now, may have answered for entries that apply was given and has not executed

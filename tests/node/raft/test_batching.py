@@ -1,0 +1,114 @@
+"""Proposals share entries, and inputs share a Ready, without waiting longer than that pays."""
+
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.node.links.frames import HEADER_BYTES
+from kvorum.node.raft import batching, leadership, writer
+from kvorum.node.raft.core import Message, MessageType
+from kvorum.node.raft.cpu_pressure import CpuPressure
+from kvorum.node.raft.proposals import Held, Proposals
+from tests.node.apply.shell import MonotonicClock
+from tests.node.raft.driver_group import A, B, C, Group, data, proposal
+
+
+@pytest.fixture
+def group(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "SMALL_BYTES", 1 << 20)
+    with closing(Group(tmp_path)) as group:
+        yield group
+
+
+@pytest.mark.parametrize(("near_s", "interval_s", "entries"), [(0.001, 0, 2), (0, 0, 4), (0.001, 0.05, 4)])
+def test_proposals_wait_behind_a_recent_entry_if_the_quorum_is_near(group, monkeypatch, near_s, interval_s, entries):
+    monkeypatch.setattr(leadership, "NEAR_S", near_s)
+    leader = group.elect(A)
+    frames = [proposal(first=number) for number in range(4)]
+    for frame in frames:
+        leader.propose(frame)
+        group.clock.now_s += interval_s
+    group.settle()
+    logged = data(group[B].entries())
+    assert len(logged) == entries
+    assert b"".join(logged) == b"".join(frame.data[HEADER_BYTES:] for frame in frames)
+
+
+def test_inputs_of_one_iteration_share_an_entry(group):
+    leader, scheduled = group.elect(A), []
+    leader.driver._call_soon = scheduled.append
+    before = leader.wal.last_index
+    leader.propose(proposal())
+    group[B].propose(proposal(first=2))
+    group.settle()
+    (work,) = scheduled
+    work()
+    (entry,) = leader.wal.read(before + 1, leader.wal.last_index + 1, 1 << 20)
+    assert entry[3] == proposal().data[HEADER_BYTES:] + proposal(first=2).data[HEADER_BYTES:]
+
+
+def test_a_tick_never_records_a_commit_index_over_an_entry_that_is_being_replaced(group, monkeypatch):
+    group.elect(A)
+    driver, wal = group[B].driver, group[B].wal
+    term, last = driver.standing
+    driver.on_messages(A, [Message(MessageType.APP, B, A, term, term, last, last, entries=[(term, last + 1, 0, b"")])])
+    driver._call_soon = Mock()
+    entries = [(term + 1, last + 1, 0, b"")]
+    driver.on_messages(C, [Message(MessageType.APP, B, C, term + 1, term, last, last + 1, entries=entries)])
+    monkeypatch.setattr(wal, "append", Mock(wraps=wal.append))
+    driver.tick()
+    assert wal.append.call_args_list[0].args[0] == entries
+
+
+def held(count, size_bytes=1):
+    proposals = Proposals()
+    if count:
+        proposals.hold(Held(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
+    return proposals
+
+
+def committed(requests, *, is_cpu_short=True):
+    clock, call_later, wake = MonotonicClock(), Mock(), Mock()
+    policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
+    policy.on_proposed(5, list(held(requests)))
+    clock.now_s += 1
+    policy.on_commit(5, held(0))
+    return policy, call_later, wake
+
+
+@pytest.mark.parametrize(
+    ("before", "is_cpu_short", "waiting", "waits"),
+    [
+        (4, True, held(3), True),
+        (4, True, held(4), False),
+        (4, False, held(3), False),
+        (1, True, held(0), False),
+        (4, True, held(1, batching.FULL_BYTES), False),
+        (1000, True, held(batching.ENOUGH_REQUESTS), False),
+    ],
+)
+def test_only_a_leader_short_of_cpu_waits_for_the_last_entrys_clients(before, is_cpu_short, waiting, waits):
+    policy, _, _ = committed(before, is_cpu_short=is_cpu_short)
+    assert policy.must_wait(5, waiting) == waits
+
+
+def test_the_wait_for_clients_is_limited():
+    policy, call_later, wake = committed(4)
+    delay_s, expire = call_later.call_args.args
+    assert delay_s == batching.MAX_LINGER_S
+    expire()
+    wake.assert_called_once()
+    assert not policy.must_wait(5, held(1))
+
+
+def test_cpu_pressure_follows_the_run_queue_delay(tmp_path):
+    clock, path = MonotonicClock(), tmp_path / "schedstat"
+    pressure = CpuPressure(clock, path)
+    for waited_ms, is_high in ((10, False), (500, True), (510, False), (900, True)):
+        path.write_text(f"7 {waited_ms * 10**6} 3\n")
+        clock.now_s += 1
+        assert pressure.is_high() == is_high
+    path.unlink()
+    clock.now_s += 1
+    assert not pressure.is_high()
