@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from kvorum.client.values import KeyValue as KeyValue
     from kvorum.client.values import Page as Page
 
-__version__: Final = "0.2.0"
+__version__: Final = "0.3.0"
 
 API_VERSION: Final = "3.7.0"
 """The level of the v3 API that kvorum speaks, as `/version`, `Status` and `--version` report it."""

@@ -17,8 +17,8 @@ from kvorum.node.links.requests import AUTHENTICATED, Op
 
 
 class Capability(NamedTuple):
-    """A record requires the capability if it has one of `ops` or `record_flags`. Only such records may raise the store
-    to `store_format`. The name consists of letters and hyphens, and never changes."""
+    """A record requires the capability if it has one of `ops` or `record_flags`. The store may rise to `store_format`
+    only when every member has it. The name consists of letters and hyphens, and never changes."""
 
     name: str
     ops: frozenset[int]
@@ -30,7 +30,10 @@ AUTH: Final = Capability("auth", frozenset(range(Op.AUTH_ENABLE, Op.AUTHENTICATE
 DOWNGRADE: Final = Capability("downgrade", frozenset({Op.DOWNGRADE}))
 LEASE_CHECKPOINT: Final = Capability("lease-checkpoint", frozenset({Op.LEASE_CHECKPOINT}))
 
-CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT)
+VALUE_POINTERS: Final = Capability("value-pointers", frozenset(), store_format=3)
+"""No request needs it: the state machine raises the format when the last member has published it."""
+
+CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS)
 
 
 class Release(NamedTuple):

@@ -92,7 +92,7 @@ def holds_log(wal_path: str) -> bool:
 
 def holds_database(db_path: str) -> bool:
     """Whether there is a database, even an empty or damaged one."""
-    return any(path.name == "CURRENT" or path.suffix == ".sst" for path in _files(db_path))
+    return any(path.name == "CURRENT" or path.suffix in (".sst", ".blob") for path in _files(db_path))
 
 
 def _files(directory: str) -> list[Path]:

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 
-from kvorum.node.apply.mvcc.database import Database, NewerFormat, exists, link_files
+from kvorum.node.apply.mvcc.database import Database, NewerFormat
+from kvorum.node.apply.mvcc.engine import exists, link_files
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.datadir import DataDirError
 from kvorum.utl.files import locked

@@ -13,8 +13,10 @@ from kvorum.node.apply.auth import rows as auth_rows
 from kvorum.node.apply.auth.users import Users
 from kvorum.node.apply.backup_file import FINISHED, SCHEDULED
 from kvorum.node.apply.lease import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE
-from kvorum.node.apply.mvcc.database import USERS_FORMAT, Cursor, Database, Position
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.mvcc.migration import stored_form
+from kvorum.node.apply.mvcc.pointers import size_of
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
     COMPACTION_SCHEDULED,
@@ -64,6 +66,7 @@ class Import:
         that no store can have written, and what the database raises. Only what is complete has a cursor.
         """
         database = self._database
+        database.need_format(POINTERS_FORMAT)
         leases = self._read_leases()
         rows: list[Row] = []
         for row, kv in self._file.rows(b"key"):
@@ -72,7 +75,7 @@ class Import:
                 database.write_apart(rows)
                 rows = []
         database.write_apart(rows)
-        self._row_bytes += sum(len(row) + len(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
+        self._row_bytes += sum(len(row) + size_of(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
         scheduled, finished = self._read_compaction()
         self._revision = max(self._revision, scheduled)
         if bump_revision:
@@ -121,7 +124,7 @@ class Import:
         version = versions_of(key) + revision_mark
         self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
         self._attached.pop(key, None)
-        current: bytes | None = kv
+        current: bytes | None = stored_form(HISTORY + revision_mark, kv)
         if tombstone:
             current = None
         elif parsed.lease in leases:
@@ -129,7 +132,7 @@ class Import:
         elif parsed.lease:  # the lease is gone, and the key stays for ever
             parsed.lease = 0
             current = parsed.SerializeToString()
-        return [(HISTORY + row, kv), (version, tombstone), (CURRENT + key, current)]
+        return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
 
     def _skipped(self, row: bytes) -> list[Row]:
         """What a restore that skips revisions leaves at the last of them, so that hashes tell it from others."""
@@ -151,7 +154,7 @@ class Import:
         return leases
 
     def _read_users(self) -> dict[bytes, bytes]:
-        """None where there never were any, so that the store keeps the format that knows none."""
+        """No rows if there never were any users or roles."""
         state, users, roles = (list(self._file.rows(name)) for name in (b"auth", b"authUsers", b"authRoles"))
         revision = int.from_bytes(dict(state).get(auth_rows.REVISION, b""), "big")
         if revision <= 1 and not users and not roles:
@@ -161,7 +164,6 @@ class Import:
             Users(rows.items())
         except (DecodeError, struct.error, ValueError) as error:
             raise Damaged(f"the users and roles cannot be read: {error}") from None
-        self._database.need_format(USERS_FORMAT)
         return rows
 
     def _read_alarms(self) -> list[Row]:

@@ -17,7 +17,8 @@ from kvorum.log import Logger
 from kvorum.node.apply.apart import CheckpointError
 from kvorum.node.apply.contents import Contents
 from kvorum.node.apply.host import Job
-from kvorum.node.apply.mvcc.database import MIB, Cursor
+from kvorum.node.apply.mvcc.database import Cursor
+from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.space import RESERVE_BYTES
 from kvorum.node.links.frames import CHECKPOINT

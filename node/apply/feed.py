@@ -69,7 +69,7 @@ class Feed:
         self._reading: Iterator[bytes | None] | None = None  # the response to the HistoryAsk, while it is read
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
-        """What one atomic write has committed, in order; `with_prev` when previous values were looked up for all."""
+        """The events of executed revisions, in order; `with_prev` when previous values were looked up for all."""
         if not self.wants_events or not self._open or (self.wants_prev and not with_prev):
             return
         items = self._items
@@ -98,6 +98,11 @@ class Feed:
         return self._open and bool(self._asks)
 
     @property
+    def takes_prev(self) -> bool:
+        """Whether `on_revisions` would send previous values."""
+        return self.wants_prev and self.wants_events and self._open
+
+    @property
     def sleeps(self) -> bool:
         """Whether nobody watches, and watch asks nothing: then there is nothing to take."""
         return not self.wants_events and not self._asks
@@ -105,7 +110,7 @@ class Feed:
     def take(self, is_open: bool, revision: int, compacted: int) -> bytes | None:
         """The payload of the next EVENTS frame, or None when there is nothing to send.
 
-        `is_open` says whether the stream has credit, `revision` and `compacted` are the store's, all of whose committed
+        `is_open` says whether the stream has credit, `revision` and `compacted` are the store's, all of whose
         events were given to `on_revisions`. At most one slice of history is read per call, so that apply can look
         after other work between two.
         """

@@ -19,7 +19,8 @@ from kvorum.node.apply.contents import Contents, read_apart
 from kvorum.node.apply.installed import install, remove_outgoing
 from kvorum.node.apply.lease import Lessor
 from kvorum.node.apply.mvcc import rows
-from kvorum.node.apply.mvcc.database import MIB, Database, exists, link_files
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.engine import MIB, exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.progress import Progress
@@ -151,6 +152,7 @@ class ProcessHost:
 
     def _check(self, database: Database, lessor: Lessor, identity: HeaderFields) -> Store:
         try:
+            database.check_blob_files()
             store = Store(database, lessor, identity)
             database.verify(end=rows.CURRENT)
             database.verify(rows.CURRENT_END, rows.HISTORY)

@@ -20,9 +20,11 @@ from kvorum.node.apply.auth.guard import Guard
 from kvorum.node.apply.auth.users import Users
 from kvorum.node.apply.downgrade import execute_downgrade
 from kvorum.node.apply.lease import Lessor
-from kvorum.node.apply.mvcc.database import USERS_FORMAT, Cursor
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, USERS_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.capabilities import VALUE_POINTERS, release_of
 from kvorum.node.check import has_put
+from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
     AUTHENTICATED,
@@ -76,7 +78,10 @@ CORRUPT_REFUSES: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT,
 """What CORRUPT forbids: all that would change keys or leases (MA16)."""
 
 PUT: Final = int(Op.PUT)
-"""A plain number, since it is compared with that of every put."""
+COMPACT: Final = int(Op.COMPACT)
+NORMAL: Final = int(EntryType.NORMAL)
+APPLY: Final = int(Process.APPLY)
+"""Plain numbers, since they are compared for every request or batch."""
 
 USER_CHANGES: Final[dict[int, type[Message]]] = {
     Op.AUTH_ENABLE: AuthEnableRequest,
@@ -235,7 +240,7 @@ class Machine:
             index, term, type_, length = ENTRY_HEADER.unpack_from(frame, at)
             at += ENTRY_HEADER.size
             assert index == self.applied_index + 1, f"entry {index} came after {self.applied_index}"
-            if type_ == EntryType.NORMAL:
+            if type_ == NORMAL:
                 for batch in batches(frame, at, at + length):
                     spent = yield from self._execute_batch(frame, index, batch, self._handlers, spent)
             elif type_ == EntryType.FOUNDING:
@@ -267,7 +272,7 @@ class Machine:
         begun = sequence - self._requests_done  # the sequence less the request's place in the entry
         at = batch.records_at
         execute = self._checked()
-        is_own = OWN if batch.origin == Process.APPLY else b""
+        is_own = OWN if batch.origin == APPLY else b""
         while at < batch.end:
             length, op, flags, user_bytes = unpack(data, at)
             at += record_bytes
@@ -299,9 +304,9 @@ class Machine:
                 place = f"entry {index}, request {sequence - begun} (op {op}, {length} bytes)"
                 raise BrokenInvariant(f"{place}: {error!r}") from error
             else:
-                if op == Op.COMPACT and mine and CompactionRequest.FromString(body).physical:
+                if op == COMPACT and mine and CompactionRequest.FromString(body).physical:
                     self._physical.wait(batch.origin, sequence, reply)
-                else:
+                elif mine:
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
                 if op in CHANGES_CHECKS:
                     execute = self._checked()
@@ -351,7 +356,8 @@ class Machine:
 
     def _txn(self, body: bytes) -> bytes:
         self.txns += 1
-        return self.store.txn(body)
+        fields = guarded_put(body)
+        return (fields is not None and self.store.guarded_put(fields)) or self.store.txn(body)
 
     def _lease_grant(self, body: bytes) -> bytes:
         request = LeaseGrantRequest.FromString(body)
@@ -396,7 +402,17 @@ class Machine:
 
     def _publish(self, body: bytes) -> bytes:
         self._add_rows(self.membership.publish(body))
+        self._raise_format()
         return b""
+
+    def _raise_format(self) -> None:
+        """Members send each other their files, so the format rises only when every member has published support."""
+        store, membership = self.store, self.membership
+        releases = [release_of(membership.version_of(member.ID)) for member in membership.members()]
+        supported = releases and all(release and VALUE_POINTERS.name in release.capabilities for release in releases)
+        if supported and store.database.format < POINTERS_FORMAT:
+            store.migration.begin(has_keys=store.revision > 1)
+            membership.note_store_format(store.database.format)
 
     def _cluster_version(self, body: bytes) -> bytes:
         self._add_rows(self.membership.set_cluster_version(body))
@@ -414,6 +430,7 @@ class Machine:
         if status is not None:
             raise ApiError(status)
         self._add_rows(self.membership.execute(op, change))
+        self._raise_format()
         members = self.membership.members()
         if op == Op.MEMBER_ADD:
             reply = MemberAddResponse(member=self.membership.get(change.ID), members=members).SerializeToString()

@@ -1,9 +1,7 @@
 """The apply process of a member: it owns the database, executes what is committed, and answers reads.
 
-One turn: take in what the links brought; execute the entries and write them, with the cursor, in one atomic write; then
-send their replies, then their events; then answer the reads; then run slices of long work. So whatever watch was told
-can be read. What comes alone is answered first, and leaves the rest for later: entries are then in memory, and in the
-log, before they are in the database (`postponed.py`).
+One turn of its loop takes what the links brought, executes entries and responds (`writes/pipeline.py`), serves reads,
+and sends events. The commit to the store and background work follow only when they are due.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ from kvorum import errors, malloc
 from kvorum.log import Logger
 from kvorum.node import membership
 from kvorum.node.apply import alarms, lease
-from kvorum.node.apply.ahead import Ahead, entry_of, is_word_of
 from kvorum.node.apply.alarms import Alarms
 from kvorum.node.apply.auth import rows as auth_rows
 from kvorum.node.apply.auth.tokens import SimpleTokens
@@ -26,28 +23,27 @@ from kvorum.node.apply.auto_compaction import of_settings
 from kvorum.node.apply.backups import Backups
 from kvorum.node.apply.checkpoint import Checkpoints
 from kvorum.node.apply.compactor import Compactor
-from kvorum.node.apply.execution import Execution
 from kvorum.node.apply.feed import Feed
 from kvorum.node.apply.figures import ApplyFigures
-from kvorum.node.apply.flusher import Flusher
 from kvorum.node.apply.host import Host, ProcessHost, Stopped
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.lease import Lessor
-from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.machine import Machine, Replies
+from kvorum.node.apply.maintenance.reclaimer import Reclaimer
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.mvcc.errors import damage_behind, describe, is_damage, is_database_error
+from kvorum.node.apply.mvcc.errors import ReadFailed, damage_behind, describe, is_damage
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.own_requests import OwnRequests, split_replies
-from kvorum.node.apply.postponed import Postponed
 from kvorum.node.apply.reads import Reads
 from kvorum.node.apply.space import is_disk_full, shortage
 from kvorum.node.apply.state import state_of
 from kvorum.node.apply.times import Times
-from kvorum.node.flags.gates import LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
+from kvorum.node.apply.writes.flusher import Flusher
+from kvorum.node.apply.writes.pipeline import AWAITING_WAL_SYNC, WritePipeline
+from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
 from kvorum.node.links.frames import (
-    ANSWERS,
     APPLIED,
     BACKUP_ASK,
     CHECKPOINT_ASK,
@@ -55,7 +51,6 @@ from kvorum.node.links.frames import (
     FLUSHED,
     GRANT_RETURNED,
     HEADER_BYTES,
-    KEPT,
     LEADERSHIP,
     LEADING,
     PROGRESS,
@@ -78,16 +73,10 @@ from kvorum.pb.rpc_pb2 import AlarmType
 TICK_S: Final = 0.5
 """How often leases, the quota and automatic compaction are looked at; also how long a poll may sleep."""
 
-TURN_S: Final = 0.004
-"""Entries are applied for so long, then what arrived meanwhile is looked at."""
-
 LONG_READS_TURN_S: Final = 0.001
-"""The same for slices of long reads. A write that arrives meanwhile waits for the end of the turn."""
+"""Slices of long reads run for this long. A write that arrives meanwhile waits for the end of the turn."""
 
 TASK_PATIENCE_S: Final = 0.01
-
-RETRY_S: Final = 1.0
-"""A failed write (a full disk) is tried again after this."""
 
 LOOK_BYTES: Final = 1 << 20
 """After so many logged bytes the quota and the disk are looked at, without waiting for the tick."""
@@ -98,11 +87,14 @@ EXPIRY_S: Final = 0.05
 LONGEST_KEEP_ALIVE_WAIT_S: Final = 1.0
 """Leases expire only when all keep-alives that came were answered, but do not wait longer than this."""
 
-LONE_BYTES: Final = 4096
-"""In a larger frame the requests are many, or large: the next is on its way while it is executed and written."""
-
 PROGRESS_S: Final = 0.1
 """Raft is told as often how far the log is applied."""
+
+# Plain numbers for the kinds that every turn compares: to look up an enum member takes as long as a call.
+_READS: Final = int(Kind.READS)
+_ENTRIES: Final = int(Kind.ENTRIES)
+_AHEAD: Final = int(Kind.AHEAD)
+_READ_INDEX: Final = int(Kind.READ_INDEX)
 
 
 class Apply:
@@ -126,6 +118,8 @@ class Apply:
         database = store.database
         self._health = StoreHealth(database, host, logger)
         self._scrubber = Scrubber(database)
+        self._reclaimer = Reclaimer(store, host, logger)
+        store.hashes_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self._lessor.restore(
             database.table(lease.LEASE_TABLE),
             database.table(lease.ATTACHED_TABLE),
@@ -181,17 +175,22 @@ class Apply:
         self._members_told = 0  # of the changes that the membership counts
         self._has_progress = False  # that raft was not told of
         self._progress_at = 0.0
-        self._working = host.working
-        self._entries = Execution(self._machine, self._times, host.now)
-        self._ahead = Ahead(child.indexes, self._ask_kept)
-        self._unkept: Frame | None = None  # an entry that the log may not hold yet, and that waits until it does
-        self._postponed = Postponed()
-        self._retry_at = 0.0
+        self._writes = WritePipeline(
+            self._machine,
+            self._times,
+            links,
+            child.indexes,
+            host,
+            respond=self._respond,
+            others_wait=self._others_wait,
+            on_commit=self._on_commit,
+            on_error=self._on_commit_error,
+        )
         self._requests_committed = 0
         self._bytes_since_look = 0
         self._next_tick_at = 0.0
         self._more_reads = False
-        self._free_until = 0.0  # nothing needs to be looked at before, but what arrives
+        self._background_at = 0.0
         self._all_read_at = 0.0
         self._next_expiry_at = 0.0
         self._own = OwnRequests(
@@ -239,105 +238,93 @@ class Apply:
 
     def patience_s(self) -> float:
         """How long nothing needs to be done unless something arrives."""
-        now = self._now()
-        if now < self._free_until:
-            return self._free_until - now
-        if self._ahead.waits:
-            patience_s = self._ahead.patience_s(now)
-            return TICK_S if patience_s is None else patience_s
-        if self._more_tasks or self._more_reads or self._feed.asked:
+        writes = self._writes
+        until = writes.due_at
+        if writes.state is AWAITING_WAL_SYNC:
+            return min(TICK_S, max(0.0, until - self._now()))
+        if self._more_reads or self._feed.asked:
             return 0
-        until = self._next_tick_at
-        if self._entries.any_left:
-            until = min(until, self._retry_at)
-        if self._postponed.any:
-            until = min(until, max(self._retry_at, self._postponed.due_at))
-        if (
-            self._reads.long_reads or self._checkpoints.busy or self._backups.busy
-        ):  # they wait for a thread, or for their front
-            until = min(until, now + TASK_PATIENCE_S)
-        due_at = self._compactor.due_at
-        if due_at is not None:
-            until = min(until, due_at)
-        if self._read_index.waiting and (due_at := self._read_index.due_at) is not None:
-            until = min(until, due_at)
-        if self._has_progress:
-            until = min(until, self._progress_at)
-        if not self._postponed.any:
-            self._free_until = until
-        return max(0.0, until - now)
+        if self._background_at < until:
+            until = self._background_at
+        if self._read_index.waiting and (due_at := self._read_index.due_at) is not None and due_at < until:
+            until = due_at
+        left_s = until - self._now()
+        return left_s if left_s > 0 else 0
 
     def turn(self, arrivals: Arrivals) -> None:
-        """Does what arrived, and what the time asks for."""
+        """Handles what has arrived, and what is due."""
         now = self._now()
         self._host.beat(now)
-        if now < self._free_until and self._is_read_alone(arrivals, now):
-            self._reads.on_frame(arrivals.data[0])
-            self._more_reads = self._reads.answer()
-            self._outbox.flush()
-            if self._reads.none_wait and not (self._more_reads or self._lessor.outdated):
+        writes = self._writes
+        reads = self._reads
+        if writes.state is AWAITING_WAL_SYNC:
+            held = writes.resume(arrivals, now)
+            if held is None:
                 return
-            arrivals = Arrivals([], [])
-        self._free_until = 0.0
-        ahead = self._ahead
-        if ahead.waits:
-            freed = ahead.wait(arrivals, now)
-            if freed is None:
-                return
-            arrivals = freed
-            if ahead.answered:
-                self._machine.replies = {}
-        if not self._machine.replies and self._postponed.may_go_on(now) and self._is_lone(arrivals):
-            self._execute_lone(arrivals.data[0], now)
-            if ahead.waits or self._only_asker_waits:
-                return
-            arrivals = Arrivals([], [])
-        if self._postponed.any:
-            self._execute(now)  # before anything that could show whether it was
-        for frame in arrivals.control:
-            self._on_control(frame, now)
-        for frame in arrivals.data:
-            if frame.kind == Kind.ENTRIES:
-                self._take_unkept()
-                self._entries.add(frame)
-            elif frame.kind == Kind.READS:
-                self._reads.on_frame(frame)
-            elif frame.kind == Kind.FORWARDS:
-                self._on_forwards(frame)
-            elif frame.kind == Kind.AHEAD:
-                self._take_unkept()
-                self._unkept = frame
-                self._ask_kept(entry_of(frame))
-            elif frame.kind == Kind.KEPT:
-                if self._unkept is not None and is_word_of(frame, entry_of(self._unkept)):
-                    self._take_unkept()
-            elif frame.kind == Kind.ANSWERED:
-                pass  # apply has asked for what it saw a moment later
+            arrivals = held
+            self._after_execution()
+        control, data = arrivals
+        for frame in control:
+            if frame.kind == _READ_INDEX:
+                self._read_index.on_index(*READ_INDEX.unpack_from(frame.data, HEADER_BYTES))
             else:
-                assert frame.kind == Kind.REPLIES, f"apply got a frame of kind {frame.kind}"
-                self._on_refused(frame)
+                self._on_control(frame, now)
+        for frame in data:
+            kind = frame.kind
+            if kind == _READS:
+                reads.on_frame(frame)
+            elif kind == _ENTRIES:
+                writes.on_frame(frame)
+            elif kind == _AHEAD and self._is_only_work(arrivals) and writes.speculate(frame, now):
+                if writes.state is AWAITING_WAL_SYNC:
+                    return
+                now = self._after_execution()
+            else:
+                self._on_data(frame)
         if self._read_index.waiting:
             self._ask_index(now)
-        if self._entries.any_left or self._postponed.any:
-            self._execute(now)
-        # Leases granted just now count from here, so what the execution took is never at their expense.
-        now = self._now()
+        if writes.has_entries:
+            writes.execute(now)
+            now = self._after_execution()
         self._lessor.turn(now)
         if not self._leadership.settled:
             self._follow_leadership(now)
         if self._read_index.waiting:
-            self._reads.release(self._read_index.ready(self._machine.applied_index))
-        self._more_reads = self._reads.answer()
+            reads.release(self._read_index.ready(self._machine.applied_index))
+        self._more_reads = reads.answer()
         self._outbox.flush()
+        if not self._feed.sleeps:
+            self._send_events()
+        if now >= writes.commit_at:
+            writes.commit(now)
+        if now >= self._background_at or now >= self._next_expiry_at or self._lessor.outdated or reads.long_reads:
+            self._run_background(self._now())
+
+    def _is_only_work(self, arrivals: Arrivals) -> bool:
+        return len(arrivals.data) == 1 and not (arrivals.control or self._more_reads or self._more_tasks)
+
+    def _after_execution(self) -> float:
+        """Returns the time: new leases count from it, so that a slow execution is never at their expense."""
         now = self._now()
+        self._reads.leases.retry()
+        if self._members_told != self._membership.changes or not self._store.compaction.idle:
+            self._writes.commit(now)
+            self._background_at = 0.0
+        return now
+
+    def _run_background(self, now: float) -> None:
+        """Lease expiry, long reads, compaction, snapshots and timers. Sets when it is due again."""
         if (now >= self._next_expiry_at or self._lessor.outdated) and (
             not self._more_reads or now - self._all_read_at > LONGEST_KEEP_ALIVE_WAIT_S
         ):
             self._all_read_at = now
             self._next_expiry_at = now + EXPIRY_S
             self._expire_leases(now)
-        self._more_tasks = self._reads.long_reads > 0 and self._reads.run(now + LONG_READS_TURN_S)
+        if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:
+            self._writes.commit(now)  # hashes and snapshots see only what is committed
+        self._more_tasks = self._reads.long_reads > 0 and self._reads.run(self._now() + LONG_READS_TURN_S)
         self._compactor.run()
+        self._reclaimer.run()
         checkpoint = self._checkpoints.poll()
         if checkpoint is not None:
             self._links.send_control(Process.RAFT, Kind.CHECKPOINT, checkpoint)
@@ -349,86 +336,39 @@ class Apply:
         if self._has_progress and now >= self._progress_at:
             self._tell_progress(now)
         self._outbox.flush()
-        self._send_events()
+        self._background_at = now if self._more_tasks else self._background_due_at(now)
 
-    def _is_read_alone(self, arrivals: Arrivals, now: float) -> bool:
-        """Whether there is nothing to do but to answer reads that need not wait for anything."""
-        data = arrivals.data
-        return (
-            len(data) == 1
-            and data[0].kind == Kind.READS
-            and not arrivals.control
-            and self._leadership.granted
-            and now < self._next_expiry_at
-        )
+    def _background_due_at(self, now: float) -> float:
+        until = min(self._next_tick_at, self._reclaimer.due_at)
+        if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:  # for a thread, or their front
+            until = min(until, now + TASK_PATIENCE_S)
+        if (due_at := self._compactor.due_at) is not None:
+            until = min(until, due_at)
+        return min(until, self._progress_at) if self._has_progress else until
 
-    def _is_lone(self, arrivals: Arrivals) -> bool:
-        """Whether there is nothing to do but to execute entries that few wait for."""
-        if len(arrivals.data) != 1 or arrivals.control:
-            return False
-        frame = arrivals.data[0]
-        return (
-            (frame.kind == Kind.AHEAD or (frame.kind == Kind.ENTRIES and frame.end - frame.start <= LONE_BYTES))
-            and self._unkept is None
-            and not (self._entries.any_left or self._more_reads or self._more_tasks)
-        )
-
-    @property
-    def _only_asker_waits(self) -> bool:
-        """Whether nobody hears of what was executed but whoever asked for it, so that the store has time."""
-        return (
+    def _others_wait(self) -> bool:
+        """See WritePipeline."""
+        return not (
             self._feed.sleeps
             and self._leadership.settled
             and self._reads.none_wait
             and self._store.compaction.idle
             and self._members_told == self._membership.changes
-            and not (self._entries.any_left or self._lessor.backlog)
+            and not self._lessor.backlog
         )
 
-    def _execute_lone(self, frame: Frame, now: float) -> None:
-        """Executes entries, and sees to it first that they are answered; the store is written later."""
-        is_ahead = frame.kind == Kind.AHEAD
-        self._entries.add(frame)
-        with self._working:
-            lent = self._entries.run(now, now + TURN_S, self._answer_ahead if is_ahead else self._answer)
-        self._postponed.begin(now)
-        if is_ahead:
-            if self._ahead.is_answered(entry_of(frame)):
-                self._machine.replies = {}
-            else:
-                self._ahead.begin(frame, self._postponed.due_at, lent=lent)
-
-    def _answer(self) -> bool:
-        """Answers what was executed, as far as the log has it. Returns whether raft is to do it."""
-        self._send_replies()
-        return False
-
-    def _answer_ahead(self) -> bool:
-        """The same for what was executed ahead of the log. Raft is given the answers if one front waits for all."""
-        machine = self._machine
-        if self._ahead.take_answers(machine.applied_index):
-            return self._answer()
-        if len(machine.replies) != 1 or machine.busy:
-            return False
-        ((front, replies),) = machine.replies.items()
-        if front < Process.FRONT:
-            return False
-        is_awaited = not self._only_asker_waits
-        answers = ANSWERS.pack(machine.applied_index, front, is_awaited) + b"".join(replies)
-        self._links.send(Process.RAFT, Kind.ANSWERS, answers)
-        return True
-
-    def _take_unkept(self) -> None:
-        """Raft's word, or more entries: so the log has what came ahead of it."""
-        if self._unkept is not None:
-            self._entries.add(self._unkept)
-            self._unkept = None
-
-    def _ask_kept(self, index: int) -> None:
-        self._links.send(Process.RAFT, Kind.KEPT_ASK, KEPT.pack(index))
+    def _on_data(self, frame: Frame) -> None:
+        if frame.kind == Kind.FORWARDS:
+            self._on_forwards(frame)
+        elif frame.kind == Kind.REPLIES:
+            self._on_refused(frame)
+        else:
+            self._writes.on_frame(frame)
 
     def _on_control(self, frame: Frame, now: float) -> None:
         kind, data = frame.kind, frame.data
+        self._writes.commit(now)  # snapshots and metrics must include every acknowledged write
+        self._background_at = 0.0
         if kind == Kind.WATCH_ASK:
             self._feed.on_ask(data, HEADER_BYTES)
         elif kind == Kind.CHECKPOINT_ASK:
@@ -438,8 +378,6 @@ class Apply:
         elif kind == Kind.STATE_ASK:
             state = state_of(self._child, self._machine, self._reads, self._figures, self._times, self._health)
             self._links.send_control(frame.sender, Kind.STATE, answer(frame, state))
-        elif kind == Kind.READ_INDEX:
-            self._read_index.on_index(*READ_INDEX.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.LEADING:
             term, valid_until = LEADING.unpack_from(data, HEADER_BYTES)
             self._leadership.on_confirmed(term, valid_until, now)
@@ -507,71 +445,36 @@ class Apply:
 
     # entries
 
-    def _execute(self, now: float) -> None:
-        """Executes what has arrived, for one turn's time, and writes it at once.
+    def _respond(self, replies: Replies) -> None:
+        for process, packed in replies.items():
+            if process == Process.APPLY:
+                self._own.on_replies(packed, self._now())
+                self._next_expiry_at = 0.0  # the next revokes follow without waiting for the timer
+            else:
+                self._outbox.add(process, packed)
+        self._outbox.flush()
 
-        While the database rejects writes it waits, and reads continue.
-        """
-        if now < self._retry_at:
-            return
-        with self._working:
-            if not self._postponed.any:  # else these were executed before, and only the write is left
-                self._entries.run(now, now + TURN_S)
-                self._postponed.begin(now)
-            began = self._now()
-            error = self._commit()
-            if error is not None:
-                self._retry_at = now + RETRY_S
-                if is_disk_full(error):
-                    self._raise_no_space(str(error))
-                return
-            took_s = self._now() - began
-        self._send_replies()
+    def _on_commit(self, size_bytes: int, took_s: float) -> None:
         self._figures.commit_s.observe(took_s)
         self._has_progress = True
-        size = 0
-        for frame in self._entries.take_executed():
-            size += frame.end - frame.start
-            self._links.consume(Process.RAFT, frame.kind, frame.end - frame.start)
-        machine = self._machine
-        self._flusher.wrote(machine.requests - self._requests_committed, size)
-        self._requests_committed = machine.requests
-        self._bytes_since_look += size
+        self._background_at = min(self._background_at, self._progress_at)
+        requests = self._machine.requests
+        self._flusher.wrote(requests - self._requests_committed, size_bytes)
+        self._requests_committed = requests
+        self._bytes_since_look += size_bytes
         if self._bytes_since_look >= LOOK_BYTES:
             self._watch_space()
-        self._reads.leases.retry()
         if self._members_told != self._membership.changes:
             self._tell_members()
-        events = self._store.take_events()
-        self._figures.on_events(events)
-        self._feed.on_revisions(events, with_prev=True)
+        self._feed_events()
 
-    def _commit(self) -> Exception | None:
-        """Writes what was executed. Returns the database's error; nothing is lost then."""
-        try:
-            self._store.commit(self._machine.cursor)
-        except Exception as error:
-            # A defragmentation that has found the damage responds before the member exits.
-            if not is_database_error(error) or (is_damage(error) and not self._figures.defrag_inflight):
-                raise
-            self._postponed.wrote(everything=False)
-            self._logger.error("cannot write to the database, trying again", error=str(error))
-            return error
-        self._postponed.wrote(everything=True)
-        return None
-
-    def _send_replies(self) -> None:
-        """Those to what is written: before anything else, for they are waited for."""
-        replies = self._machine.replies
-        if replies:
-            self._machine.replies = {}
-            for process, packed in replies.items():
-                if process == Process.APPLY:
-                    self._own.on_replies(packed, self._now())
-                    self._next_expiry_at = 0.0  # the next revokes follow without waiting for the timer
-                else:
-                    self._outbox.add(process, packed)
-            self._outbox.flush()
+    def _on_commit_error(self, error: Exception) -> None:
+        # A defragmentation that has found the damage responds before the member exits.
+        if is_damage(error) and not self._figures.defrag_inflight:
+            raise error
+        self._logger.error("cannot write to the database, trying again", error=str(error))
+        if is_disk_full(error):
+            self._raise_no_space(str(error))
 
     def _expire_leases(self, now: float) -> None:
         if self._serving:
@@ -583,13 +486,22 @@ class Apply:
             if checkpoints:
                 self._own.checkpoint(checkpoints)
 
+    def _feed_events(self) -> None:
+        events = self._store.take_events()
+        if events:
+            self._figures.on_events(events)
+            if self._feed.takes_prev:
+                try:
+                    self._store.load_previous(events)
+                except ReadFailed:
+                    return  # health reports it; watch reads the gap from history, which fails the watches concerned
+            self._feed.on_revisions(events, with_prev=True)
+
     def _send_events(self) -> None:
         """Sends watch what is due; one slice of history at most, so that other work gets its turn."""
-        if self._feed.sleeps:
-            return
+        self._feed_events()
         outlet = self._links.outlet(Process.WATCH, Kind.EVENTS)
-        store = self._store
-        payload = self._feed.take(outlet.open(), store.keyspace.committed_revision, store.compacted_revision)
+        payload = self._feed.take(outlet.open(), self._store.revision, self._store.compacted_revision)
         if payload is not None:
             self._links.send(Process.WATCH, Kind.EVENTS, payload)
 
@@ -598,6 +510,8 @@ class Apply:
     def _tick(self, now: float) -> None:
         self._health.tick(now)
         self._scrubber.step()
+        self._reclaimer.tick(now)
+        self._store.keyspace.deltas.expire(now)
         if not self._serving:
             return
         self._own.compact(self._store.revision, now, leads=self._leadership.is_primary)
@@ -633,8 +547,7 @@ class Apply:
         """Flushes, so that the next start has nothing to replay, and closes the database."""
         self._host.close()
         with self._host.long_operation("flushing the database"):
-            if self._postponed.any and self._ahead.log_has_all:
-                self._commit()
+            self._writes.close()
             self._reads.close()
             self._feed.close()
             self._checkpoints.close()

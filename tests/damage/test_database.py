@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.apply.contents import read_apart
-from kvorum.node.apply.mvcc.database import BLOCK_CACHE_BYTES, Database
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
 from tests.damage.faults import fingerprint, flip, largest_sst
 

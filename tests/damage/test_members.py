@@ -12,7 +12,7 @@ from kvorum.errors import ApiError, Code
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.launcher import Kind, Server, wait_until
 from tests.calls import OK, Api
-from tests.damage.faults import fingerprint, flip, largest_sst
+from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users
 from tests.servers import start_kvorum_cluster
 
@@ -33,36 +33,37 @@ def server(tmp_path):
         yield server
 
 
-def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path):
+@pytest.mark.parametrize(("suffix", "repeats"), [("sst", 200), ("blob", 1000)])
+def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path, suffix, repeats):
     with start_kvorum_cluster() as cluster:
         leader = cluster.wait_for_leader()
         follower = next(member for member in cluster.members if member is not leader)
         with Api(follower.address) as api:
             for number in range(100):
-                api(rpc.PutRequest(key=b"key", value=b"<%d>" % number * 1000))
+                api(rpc.PutRequest(key=b"key", value=b"<%d>" % number * repeats))
         follower.stop()
-        sst = largest_sst(follower.data_dir)
-        flip(sst, sst.read_bytes().index(b"<50>"))
+        (file,) = follower.data_dir.rglob(f"*.{suffix}")
+        flip(file, file.read_bytes().index(b"<50>"))
         follower.start()
-        wait_until(lambda: sst.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
+        wait_until(lambda: file.name in get(follower, "/readyz")[1], "the scrubber to find the damage")
         assert get(follower, "/health")[0] == 503
         assert "\nkvorum_store_failing 1" in get(follower, "/metrics")[1]
-        with pytest.raises(ApiError, match=str(sst)):
+        with pytest.raises(ApiError, match=str(file)):
             save(follower.address, tmp_path / "backup")
         with Api(follower.address) as api, Api(leader.address) as healthy:
             status = api.status(rpc.RangeRequest(key=b"key", revision=52))
             assert status.code == Code.UNAVAILABLE
             for text in (status.message, api(rpc.StatusRequest()).errors[0]):
-                assert sst.name in text and "replace this member" in text
+                assert file.name in text and "replace this member" in text
             with api.watch() as watch:
                 watch.send(rpc.WatchRequest(create_request={"key": b"key", "start_revision": 2}))
-                assert watch.ended().code == Code.UNAVAILABLE and sst.name in watch.status.message
-            assert sst.name in api.status(rpc.CompactionRequest(revision=90, physical=True)).message
+                assert watch.ended().code == Code.UNAVAILABLE and file.name in watch.status.message
+            assert file.name in api.status(rpc.CompactionRequest(revision=90, physical=True)).message
             assert api(rpc.RangeRequest(key=b"key")).kvs[0].value.startswith(b"<99>")
             assert run(CTL, ["endpoint", "health", f"--endpoints={follower.address}"]) == 1
-            assert sst.name in api.status(rpc.DefragmentRequest()).message
+            assert file.name in api.status(rpc.DefragmentRequest()).message
             assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
-            assert sst.name in follower.logged("the member cannot continue")[0]["error"]
+            assert file.name in follower.logged("the member cannot continue")[0]["error"]
             healthy(rpc.PutRequest(key=b"key"))
         assert get(leader, "/health")[0] == 200
 

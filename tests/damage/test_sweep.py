@@ -37,7 +37,7 @@ FLAGS = {"front-workers": "1"}
 ALL = {"key": b"\0", "range_end": b"\0"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")
 HISTORIES = ("restored", "killed", "never flushed")
-WITH_DATA = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.sst")
+WITH_DATA = ("db/N.sst", "wal/N-N.wal", "db/MANIFEST-N", "db/N.blob", "db/N.sst", "db/N.blob")
 """Kinds of files that every other round damages; the rounds between go through all kinds."""
 
 
@@ -47,7 +47,9 @@ def write(server, random):
         api(rpc.AuthRoleAddRequest(name=f"role{random.random()}"))
         for _ in range(10):
             puts = [
-                rpc.PutRequest(key=b"k%04d" % n, value=random.randbytes(100), lease=LEASE * (n % 9 == 0))
+                rpc.PutRequest(
+                    key=b"k%04d" % n, value=random.randbytes(100 if n % 10 else 1500), lease=LEASE * (n % 9 == 0)
+                )
                 for n in random.sample(range(2000), 100)
             ]
             api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
@@ -211,7 +213,7 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
     kind, damage = choose_kind(originals, number), DAMAGES[number % len(DAMAGES)]
     original = random.choice([original for original in originals if kind in original.files])
     path = server.data_dir / "member" / random.choice(original.files[kind])
-    while_running = kind == "db/N.sst" and random.random() < 0.5
+    while_running = kind in ("db/N.sst", "db/N.blob") and random.random() < 0.5
     print(f"KVORUM_DAMAGE_SEED={sweep_seed}: {damage} {path}, {while_running=}")
     copy(original.data_dir, server.data_dir)
     if while_running:

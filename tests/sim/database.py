@@ -14,7 +14,7 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Protocol
 
-from kvorum.node.apply.mvcc.database import Cursor, Database, overlay
+from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database, overlay
 
 _Rows = dict[bytes, bytes]
 _Write = list[tuple[bytes, bytes | None]]
@@ -117,6 +117,8 @@ class SimulatedDatabase(Database):
         self._shared = False
         self._db: Any = self
         self.pending = {}
+        self.before_deletes = []
+        self._path = self._opened_path = "db"
         self.closed = False
         self.position = self._load_position()
 
@@ -198,10 +200,12 @@ class SimulatedDatabase(Database):
         assert self._put is not None
         self._put(path, DatabaseFiles(self._look().rows))
 
-    def defragment(self, start: bytes | None = None, end: bytes | None = None) -> None:
-        assert not self.closed
+    def defragment(self, blob_share: float = 1.0) -> None:
+        """There are no files to rewrite."""
 
     # figures
+
+    blob_usage = BlobUsage(0, 0, 0)
 
     @property
     def size_bytes(self) -> int:

@@ -57,6 +57,10 @@ class _ObservedStore(Store):
         finally:
             self.report(self._events)
 
+    def take_events(self) -> list[StoreEvent]:
+        self.report(self._events)
+        return super().take_events()
+
 
 class _Job:
     """Work aside that has its own time."""

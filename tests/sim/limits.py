@@ -8,7 +8,9 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from kvorum.node.apply import auto_compaction, flusher, lease, long_reads, machine, read_index
+from kvorum.node.apply import auto_compaction, lease, long_reads, machine, read_index
+from kvorum.node.apply.mvcc import engine, migration
+from kvorum.node.apply.writes import flusher
 from kvorum.node.front import calls
 from kvorum.node.front.watch import deliveries as watch_deliveries
 from kvorum.node.front.watch import service as front_watch
@@ -41,7 +43,11 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
 )
 """By module: a constant, and what it may be in a run."""
 
-_ALWAYS: tuple[tuple[Any, str, Any], ...] = ((lease, "CHECKPOINT_S", 0.5),)
+_ALWAYS: tuple[tuple[Any, str, Any], ...] = (
+    (lease, "CHECKPOINT_S", 0.5),
+    (engine, "LARGE_BYTES", 20),
+    (migration, "SLICE_BYTES", 200),
+)
 """What it is in every run."""
 
 

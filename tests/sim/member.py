@@ -9,10 +9,10 @@ from typing import Any, NoReturn, Protocol, cast
 
 from kvorum.log import Level, LogFormat, Logger
 from kvorum.node import snapshot_places as places
-from kvorum.node.apply.ahead import entry_of
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.process import Apply
+from kvorum.node.apply.writes.speculative import entry_of
 from kvorum.node.config import AutoCompaction, CompactionMode, Config
 from kvorum.node.flags import Start, parse
 from kvorum.node.links.frames import Kind, Process, unpack

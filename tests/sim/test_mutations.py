@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.node.apply import backups, flusher, read_index, reads
-from kvorum.node.apply.ahead import Ahead
+from kvorum.node.apply import backups, read_index, reads
 from kvorum.node.apply.auth.users import Users
 from kvorum.node.apply.feed import Feed
 from kvorum.node.apply.lease import Lessor
 from kvorum.node.apply.mvcc.database import Database, Position
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.writes import flusher
+from kvorum.node.apply.writes.speculative import Speculation
 from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
@@ -48,7 +49,7 @@ def acknowledges_before_the_sync(patch: Patch) -> None:
 
 
 def responds_before_the_wal_sync(patch: Patch) -> None:
-    patch.setattr(Ahead, "take_answers", lambda self, index: setattr(self._indexes, "answered", index) or True)
+    patch.setattr(Speculation, "take_answers", lambda self, index: setattr(self._indexes, "answered", index) or True)
 
 
 def keeps_leading_with_a_hung_disk(patch: Patch) -> None:
@@ -201,7 +202,9 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
         (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 1),
     ],
 )
-def test_a_planted_fault_is_found(plant: Callable[[Patch], None], theme: Theme, first: int, monkeypatch: Patch) -> None:
+def test_a_planted_fault_is_found(
+    plant: Callable[[Patch], None], theme: Theme, first: int, monkeypatch: Patch, record_property: Any
+) -> None:
     """Any seeds would do. `first` saves time: it showed the fault when it was written down."""
     plant(monkeypatch)
     for seed in range(first, first + SEEDS[theme]):
@@ -210,5 +213,7 @@ def test_a_planted_fault_is_found(plant: Callable[[Patch], None], theme: Theme, 
         if outcome.problems and (STALLED in outcome.problems[0]) == (plant is keeps_leading_with_a_hung_disk):
             print(f"{plant.__name__}: seed {seed}: {outcome.problems[0][-300:]}")
             assert not re.search(r"(Attribute|Name|Type)Error: ", outcome.problems[0]), "what is planted does not work"
+            if seed > first:
+                record_property("hint", f"{plant.__name__}: set first={seed} to save {seed - first} simulations")
             return
     pytest.fail(f"{SEEDS[theme]} seeds did not show it")

@@ -22,6 +22,8 @@ from tests.upgrade.releases import PREVIOUS, export, install, release_of
 
 WRITES = int(os.environ.get("KVORUM_UPGRADE_WRITES", "100"))
 WRITERS = 4
+REPEATS = 300
+"""Of the key in its value: enough for the migration to format 3 to have work."""
 TIMEOUT_S = 60
 
 
@@ -59,7 +61,7 @@ def writing(connect, acknowledged):
             while not stop.is_set():
                 key = b"k/%d" % next(numbers)
                 try:
-                    acknowledged[key] = db.put(key, key).revision
+                    acknowledged[key] = db.put(key, key * REPEATS).revision
                 except EtcdError as error:
                     if not error.maybe_applied:
                         raise
@@ -102,11 +104,14 @@ def test_nothing_is_lost(cluster, tls):
                 member.stop()
                 progress()
                 add_a_user_at_each_member()
+                assert not any(
+                    list(one.data_dir.glob("member/db/*.blob")) or one.logged("migrating") for one in cluster.members
+                )
                 install(member, None)
                 member.start()
                 progress()
                 add_a_user_at_each_member()
-        last = db.put("k/end", "k/end").revision
+        last = db.put("k/end", "k/end" * REPEATS).revision
         before_end = takewhile(lambda change: change.revision < last, changes)
         watched = [(event.key, change.revision) for change in before_end for event in change]
         assert [revision for _, revision in watched] == list(range(3, last))
@@ -114,10 +119,12 @@ def test_nothing_is_lost(cluster, tls):
         hashes = set()
         for member in cluster.members:
             assert release_of(member) == __version__
+            wait_until(partial(member.logged, "migrated the store"), "the migration", TIMEOUT_S)
+            assert list(member.data_dir.glob("member/db/*.blob"))
             assert not member.logged("process failed")
             with connect(member.address) as direct:
                 stored = {(item.key, item.value) for item in direct.scan(prefix="k/")}
-                assert stored == {(key, key) for key, _ in [*watched, (b"k/end", last)]}
+                assert stored == {(key, key * REPEATS) for key, _ in [*watched, (b"k/end", last)]}
                 assert direct.get("leased").value == b"alive"
                 assert set(direct.users()) == users
                 hashes.add(direct.hash_keys(revision=last))

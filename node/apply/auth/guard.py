@@ -14,6 +14,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.auth.permissions import Intervals, Rights
 from kvorum.node.apply.auth.users import Users
 from kvorum.node.check import check_range
+from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
@@ -125,6 +126,11 @@ class Guard:
     def _txn(self, asks: bytes, body: bytes) -> None:
         if asks:
             self._users.check_user(asks)
+        if (fields := guarded_put(body)) is not None:
+            key, _, _, lease = fields
+            rights = self._users.rights(asks)
+            if not lease and rights.for_put(key) & rights.for_get(key) & 1:
+                return
         self._check_txn(asks, TxnRequest.FromString(body))
 
     def _txn_read(self, asks: bytes, body: bytes) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.node.apply.mvcc.database import MIB, Database
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
 from kvorum.node.apply.mvcc.rows import HISTORY, VERSIONS, VERSIONS_END, history_from
 

@@ -32,6 +32,7 @@ class StoreHealth:
         self._host = host
         self._logger = logger
         self.damage = ""
+        self._damage_message = ""
         self._read_error = ""
         self._read_error_until = 0.0
         self._write_error = ""
@@ -59,6 +60,9 @@ class StoreHealth:
         """Polls for background errors. Raises the database's error when damage blocks all writes."""
         if now >= self._read_error_until:
             self._read_error = ""
+        if self.damage and (message := self._database.with_file(self._damage_message)) != self._damage_message:
+            self.damage = ""
+            self._on_damage(Exception(message))
         try:
             self._database.check_writable()
         except Exception as error:
@@ -73,6 +77,7 @@ class StoreHealth:
     def _on_damage(self, error: Exception) -> None:
         if not self.damage:
             self.damage = describe(error)
+            self._damage_message = str(error)
             self._logger.error("the store is corrupt", error=self.damage)
 
     def _on_write_error(self, error: Exception, now: float) -> None:

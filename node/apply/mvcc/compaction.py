@@ -2,25 +2,30 @@
 
 A version is let go when a later one of its key stands at or below the compacted revision; a tombstone below it, too,
 but not one exactly at it (behaviour.md C4, C5). Each such version has its successor among the rows written since the
-compaction before, so a compaction walks those and looks up each one's predecessor: its cost is that of the writes
-since, not of the store.
+compaction before, so a compaction walks those and looks up each one's predecessor. If they are a large part of the
+store, one scan of the versions table is cheaper. Either way the cost is proportional to the writes since.
 """
 
 from collections import deque
 from collections.abc import Sequence
+from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.hashing import HashRun, KeyValueHash
-from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.mvcc.message import key_of, tombstone
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
     COMPACTION_SCHEDULED,
     HISTORY,
     MARK_BYTES,
+    TOMBSTONE,
+    VERSIONS,
+    VERSIONS_END,
     history_from,
+    key_of_version,
     main_of,
     versions_of,
 )
@@ -28,6 +33,9 @@ from kvorum.node.apply.mvcc.rows import (
 # The hashes kept, and the compactions that wait: beyond, the newest takes the place of the one before it.
 _HASHES: Final = 10
 _WAITING: Final = 16
+
+SCAN_FACTOR: Final = 10
+"""About so many rows of the versions table are scanned in the time that one row of history is walked."""
 
 _SCHEDULED: Final = Struct(">q")
 _FINISHED: Final = Struct(">qQ")
@@ -37,6 +45,7 @@ class _Target(NamedTuple):
     revision: int
     compacted_before: int
     hashed: bool
+    scans: bool = False
 
 
 class Compaction:
@@ -62,13 +71,16 @@ class Compaction:
             # An interrupted compaction leaves no hash (H9).
             self._waiting.append(_Target(self.compacted_revision, self.finished_revision, hashed=False))
 
-    def schedule(self, revision: int) -> None:
-        """Compact to `revision`; the mark becomes part of the batch being built."""
+    def schedule(self, revision: int, *, hashed: bool, retained_rows: int) -> None:
+        """Compact to `revision`; the mark becomes part of the batch being built. `hashed` reads the whole store first
+        (H8); `retained_rows` estimates the versions that remain."""
         assert revision > self.compacted_revision
         before = self.compacted_revision
         if len(self._waiting) == _WAITING:
             self._waiting.pop()
-        self._waiting.append(_Target(revision, before, hashed=True))
+        self._waiting.append(
+            _Target(revision, before, hashed, scans=revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR)
+        )
         self._database.pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(revision)
         self.compacted_revision = revision
 
@@ -106,8 +118,8 @@ class Compaction:
                 raise
         if self._position is None:
             # Rows at the finished revision, too: a tombstone there was kept until now.
-            self._position = history_from(max(self.finished_revision, 0))
-        if self._delete_slice(target, rows):
+            self._position = VERSIONS if target.scans else history_from(max(self.finished_revision, 0))
+        if self._scan_slice(target, rows) if target.scans else self._walk_slice(target, rows):
             self._finish(target)
         return not self._waiting
 
@@ -115,43 +127,74 @@ class Compaction:
         """Let go of the view of the database that a hash in progress holds; it begins anew with the next step."""
         self._hash_run = None
 
-    def _delete_slice(self, target: _Target, count: int) -> bool:
+    def _walk_slice(self, target: _Target, count: int) -> bool:
         assert self._position is not None
-        database = self._database
-        seeker = database.seeker()
-        deleted: dict[bytes, bytes | None] = {}
-        freed_bytes = 0
-        predecessors: list[bytes] = []
+        seeker = self._database.seeker()
+        obsolete: dict[bytes, bytes] = {}
         row = b""
         walked = 0
-        for row, kv in database.committed(self._position, history_from(target.revision + 1)):
+        for row, kv in islice(self._database.committed(self._position, history_from(target.revision + 1)), count):
             walked += 1
             prefix = versions_of(key_of(kv))
             version = prefix + row[1 : 1 + MARK_BYTES]
             if len(row) > 1 + MARK_BYTES and main_of(row) < target.revision:
-                deleted[row] = deleted[version] = None
-                freed_bytes += len(row) + len(kv) + len(version) + 1
+                obsolete[version] = TOMBSTONE
             seeker.seek(version)
             assert seeker.valid(), f"a history row without its version row: {row!r}"
             seeker.prev()
             if seeker.valid() and seeker.key().startswith(prefix):
-                predecessor: bytes = seeker.key()
-                tombstone: bytes = seeker.value()
-                history_row = HISTORY + predecessor[-MARK_BYTES:] + tombstone
-                if predecessor not in deleted:
-                    deleted[predecessor] = deleted[history_row] = None
-                    freed_bytes += len(predecessor) + len(tombstone) + len(history_row)
-                    predecessors.append(history_row)
-            if walked == count:
-                break
-        freed_bytes += sum(len(kv) for kv in database.get_many(predecessors) if kv is not None)
-        if deleted:
-            deleted[COMPACTION_FINISHED] = _FINISHED.pack(self.finished_revision, self.freed_bytes + freed_bytes)
-            database.write_apart(deleted.items())
-            self.freed_bytes += freed_bytes
-            self.deleted_versions += sum(gone.startswith(HISTORY) for gone in deleted)
+                obsolete[seeker.key()] = seeker.value()
+        self._delete(obsolete)
         self._position = row + b"\0" if row else self._position
         return walked < count
+
+    def _scan_slice(self, target: _Target, count: int) -> bool:
+        """Deletes each key's versions oldest first, as the walk does, so a walk can resume after a crash."""
+        assert self._position is not None
+        at, after = target.revision.to_bytes(8, "big"), (target.revision + 1).to_bytes(8, "big")
+        obsolete: dict[bytes, bytes] = {}
+        last = last_key = last_value = b""
+        budget = count * SCAN_FACTOR + 1
+        for version, value in self._database.committed(self._position, VERSIONS_END):
+            key = version[:-MARK_BYTES]
+            if key == last_key and version[-MARK_BYTES:] < after:
+                obsolete[last] = last_value
+                budget -= SCAN_FACTOR - 1
+            if value == TOMBSTONE and version[-MARK_BYTES:] < at:
+                obsolete[version] = value
+                budget -= SCAN_FACTOR - 1
+            last, last_key, last_value = version, key, value
+            budget -= 1
+            if budget <= 0:
+                break
+        self._delete(obsolete)
+        self._position = last or self._position  # it is read again: its successor may be the next row
+        return budget > 0
+
+    def _delete(self, versions: dict[bytes, bytes]) -> None:
+        """Deletes these rows of the versions table, and their history rows."""
+        if not versions:
+            return
+        freed_bytes = self.freed_bytes
+        history = []
+        unsized = []
+        for version, value in versions.items():
+            row = HISTORY + version[-MARK_BYTES:]
+            if value == TOMBSTONE:
+                row += TOMBSTONE
+                freed_bytes += len(TOMBSTONE) + len(tombstone(key_of_version(version)))
+            elif value:
+                freed_bytes += int.from_bytes(value)
+            else:
+                unsized.append(row)
+            freed_bytes += len(version) + len(row)
+            history.append(row)
+        freed_bytes += sum(len(self._database.get(row) or b"") for row in unsized)
+        rows: dict[bytes, bytes | None] = dict.fromkeys([*sorted(history), *versions])
+        rows[COMPACTION_FINISHED] = _FINISHED.pack(self.finished_revision, freed_bytes)
+        self._database.delete_history(rows.items())
+        self.freed_bytes = freed_bytes
+        self.deleted_versions += len(versions)
 
     def _finish(self, target: _Target) -> None:
         self._database.write_apart([(COMPACTION_FINISHED, _FINISHED.pack(target.revision, self.freed_bytes))])

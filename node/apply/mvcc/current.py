@@ -4,22 +4,34 @@ The index is exact and always in memory: existence, order, ranks (so counts) and
 it without touching the database. The cache saves the 3.8 us of a database read for keys in use.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from operator import itemgetter
 from typing import Final
 
 from sortedcontainers import SortedList
 
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import Database, View
+from kvorum.node.apply.mvcc.pointers import HISTORY_ROW, POINTER, load_all
 from kvorum.node.apply.mvcc.rows import CURRENT
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 # What an entry costs beside the KeyValue: a tuple with its numbers, the key, two bytes headers, a dict slot.
 _ENTRY_BYTES: Final = 400
 
+_VALUES_BYTES: Final = 4 << 20
+"""Large values have a cache of their own, so that they do not evict the entries."""
 
-# A live key: its KeyValue message, create_revision, mod_revision, version, lease. A plain tuple: making a NamedTuple
-# costs 0.3 us more, on every put.
+
+# A live key: its stored row (see `Current.load`), create_revision, mod_revision, version, lease. A plain tuple: making
+# a NamedTuple costs 0.3 us more, on every put.
 Entry = tuple[bytes, int, int, int, int]
+
+
+def entry_of(stored: bytes) -> Entry:
+    """The entry of a row of the current table."""
+    parsed = KeyValue.FromString(stored)
+    return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
 
 class Current:
@@ -29,7 +41,7 @@ class Current:
     read from there moves back. So a hit costs one dict look-up and nothing is kept in order.
     """
 
-    __slots__ = ("_database", "_half_bytes", "_old", "_young", "_young_bytes", "index")
+    __slots__ = ("_database", "_half_bytes", "_old", "_values", "_values_bytes", "_young", "_young_bytes", "index")
 
     def __init__(self, database: Database, keys: Iterable[bytes], cache_bytes: int) -> None:
         self._database = database
@@ -37,11 +49,42 @@ class Current:
         self._young: dict[bytes, Entry] = {}
         self._old: dict[bytes, Entry] = {}
         self._young_bytes = 0
+        self._values: dict[bytes, bytes] = {}
+        self._values_bytes = 0
         self._half_bytes = cache_bytes // 2
 
     def get(self, key: bytes) -> Entry | None:
         """The live key, or None."""
         return self._young.get(key) or self._miss(key)
+
+    def load(self, stored: bytes) -> bytes:
+        """The KeyValue of an entry's stored row."""
+        if stored[0] != POINTER:
+            return stored
+        kv = self._values.get(stored)
+        if kv is None:
+            kv = self._database.get(stored[HISTORY_ROW])
+            if kv is None:
+                raise self._database.missing(stored[HISTORY_ROW])
+            self._values_bytes += len(kv)
+            if self._values_bytes > _VALUES_BYTES:
+                self._values.clear()
+                self._values_bytes = len(kv)
+            self._values[stored] = kv
+        return kv
+
+    def load_all(self, stored: Iterator[bytes]) -> Iterator[bytes]:
+        """The KeyValues of rows that are stored now, however late they are read."""
+        return load_all(stored, View(self._database))
+
+    def scan(self, first: int, last: int, *, back: bool = False) -> Iterator[bytes]:
+        """The stored rows at these positions of the index, as of now. Crosses no deleted rows outside them."""
+        if first == last:
+            return iter(())
+        start, end = CURRENT + self.index[first], CURRENT + self.index[last - 1] + b"\0"
+        if back:
+            return islice(map(itemgetter(1), self._database.scan_back(start, end)), last - first)
+        return self._database.scan_values(start, end)
 
     def _miss(self, key: bytes) -> Entry | None:
         entry = self._old.pop(key, None)
@@ -50,17 +93,20 @@ class Current:
                 return None
             kv = self._database.get(CURRENT + key)
             assert kv is not None, f"the index has a key that the database has not: {key!r}"
-            parsed = KeyValue.FromString(kv)
-            entry = (kv, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease)
+            entry = entry_of(kv)
         self._remember(key, entry)
         return entry
 
-    def put(self, key: bytes, entry: Entry) -> None:
-        """Set a key, live already or not."""
+    def add(self, key: bytes, entry: Entry) -> None:
+        """Set a key that is not live."""
+        self.index.add(key)
+        self._remember(key, entry)
+
+    def replace(self, key: bytes, entry: Entry) -> None:
+        """Set a live key."""
         previous = self._young.get(key)
         if previous is None:
-            if self._old.pop(key, None) is None and key not in self.index:
-                self.index.add(key)
+            self._old.pop(key, None)
             self._remember(key, entry)
         else:
             self._young[key] = entry

@@ -9,40 +9,39 @@ apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan 
 raise `ReadFailed`, and a scan that has raised must not be resumed.
 """
 
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
+from math import inf
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from rocksdict import (
-    AccessType,
-    BlockBasedOptions,
-    Cache,
+    BottommostLevelCompaction,
     Checkpoint,
-    DBCompressionType,
-    Options,
-    Rdict,
+    CompactOptions,
     RdictIter,
     ReadOptions,
     WriteBatch,
     WriteOptions,
 )
 
+from kvorum.node.apply.mvcc.blob_check import BlobCheck
+from kvorum.node.apply.mvcc.engine import MIB, listed_blob_files, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.rows import CURSOR
-
-MIB: Final = 1 << 20
-
-BLOCK_CACHE_BYTES: Final = 32 * MIB
 
 ROWS_END: Final = b"\xff"
 """Greater than every row of every table."""
 
 USERS_FORMAT: Final = 2
-FORMAT: Final = USERS_FORMAT
-"""The newest format of a store that this release reads. 1: keys, leases, members, alarms; 2: users and roles, too.
+POINTERS_FORMAT: Final = 3
+FORMAT: Final = POINTERS_FORMAT
+"""The newest format of a store that this release reads. 1: keys, leases, members, alarms; 2: users and roles, too;
+3: large values are stored once, in blob files.
 
 A store names the least format that covers what it holds. So members of two releases can share it, and the older one can
 take it back, until something is used that the older does not know.
@@ -50,7 +49,12 @@ take it back, until something is used that the older does not know.
 
 _MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
 
+_T = TypeVar("_T")
+_FIRST: Final = itemgetter(0)
+
 _BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
+_BLOB_GC: Final = "enable_blob_garbage_collection"
+_BLOB_BYTES: Final = "rocksdb.live-blob-file-size"
 
 _CURSOR: Final = Struct(">QQQqQ")
 """Of format 1. A later one appends its number, which releases that do not know it cannot read."""
@@ -77,58 +81,6 @@ class Position(NamedTuple):
     row_bytes: int  # keys and values of all rows that requests added, less those they replaced
 
 
-def _options(*, create: bool) -> Options:
-    """RocksDB's settings. With a million keys of 256 bytes they make 700 MiB of files and 220 MiB resident after all
-    were written; a fresh process opens the store in 0.6 s and holds 65 MiB, most of it the index of keys."""
-    options = Options(raw_mode=True)
-    options.create_if_missing(create)
-    table = BlockBasedOptions()
-    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
-    table.set_block_size(8 * 1024)
-    table.set_bloom_filter(10, False)
-    table.set_format_version(5)
-    options.set_block_based_table_factory(table)
-    # Two memtables of 32 MiB: smaller ones stall writers more often, larger ones cost their size in memory.
-    options.set_write_buffer_size(32 * MIB)
-    options.set_max_write_buffer_number(2)
-    # Values are stored as they go out, and read at random: decompressing a block costs more than the read it saves.
-    options.set_compression_type(DBCompressionType.none())
-    options.set_level_compaction_dynamic_level_bytes(True)
-    options.set_max_background_jobs(2)
-    options.set_max_open_files(512)
-    options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(4 * MIB)
-    options.set_max_manifest_file_size(4 * MIB)
-    options.set_stats_dump_period_sec(0)
-    return options
-
-
-def exists(path: str) -> bool:
-    """Whether there is a database at `path`. Raises ReadFailed for data files without `CURRENT`: RocksDB would create
-    an empty database there and delete them."""
-    directory = Path(path)
-    if (directory / "CURRENT").exists():
-        return True
-    # RocksDB creates its first .log file after CURRENT, so an interrupted creation leaves none.
-    if directory.exists() and any(file.suffix in (".sst", ".log") for file in directory.iterdir()):
-        raise ReadFailed(f"Corruption: {directory / 'CURRENT'} is missing")
-    return False
-
-
-def link_files(path: str, links: str) -> None:
-    """Fills the directory `links` with symbolic links to RocksDB's files at `path`. Raises OSError."""
-    for file in Path(path).iterdir():
-        if file.suffix != ".json":
-            Path(links, file.name).symlink_to(file.absolute())
-
-
-def _open(path: str, *, read_only: bool) -> Rdict:
-    options = _options(create=not exists(path))
-    access = AccessType.read_only() if read_only else AccessType.read_write()
-    # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
-    return Rdict(path, options, column_families={"default": options}, access_type=access)
-
-
 class Seeker:
     """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error."""
 
@@ -149,6 +101,48 @@ class Seeker:
         return False
 
 
+class View:
+    """Reads history rows that exist now, even after a compaction has deleted them.
+
+    History rows never change, so this needs no snapshot: a deleting write leaves an iterator in `before_deletes`.
+    """
+
+    __slots__ = ("_before_deletes", "_database", "_pending")
+
+    def __init__(self, database: "Database") -> None:
+        self._database = database
+        self._pending = database.pending
+        self._before_deletes = database.before_deletes
+
+    def get(self, row: bytes) -> bytes:
+        """Raises ReadFailed."""
+        return self._database.get(row) or self._deleted(row)
+
+    def get_many(self, rows: list[bytes]) -> list[bytes]:
+        """Raises ReadFailed."""
+        values = self._database.get_many(rows)
+        if all(values):
+            return cast(list[bytes], values)
+        return [value or self._deleted(row) for row, value in zip(rows, values, strict=True)]
+
+    def _deleted(self, row: bytes) -> bytes:
+        if value := self._pending.get(row):
+            return value
+        for seeker in self._before_deletes:
+            seeker.seek(row)
+            if seeker.valid() and seeker.key() == row:
+                return cast(bytes, seeker.value())
+        raise self._database.missing(row)
+
+
+class BlobUsage(NamedTuple):
+    """Of all blob files. Garbage is deleted values in files that also hold live ones."""
+
+    files: int
+    size_bytes: int
+    garbage_bytes: int
+
+
 class Database:
     """RocksDB opened at `path`, raising the database's own exception where it cannot be.
 
@@ -159,12 +153,15 @@ class Database:
     on_read_error: Callable[[ReadFailed], None] | None = None
     """Called with every read error before it is raised."""
 
+    format: int
+    """The least format that covers what the store holds."""
+
     def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
         assert read_only or not links
         self._path = path
         self._opened_path = links or path
         try:
-            self._db = _open(self._opened_path, read_only=read_only)
+            self._db = open_rocksdb(self._opened_path, read_only=read_only)
         except Exception as error:
             if type(error) is Exception:
                 error.args = (str(error).replace(self._opened_path, path),)
@@ -173,7 +170,12 @@ class Database:
         # The stub declares `disable_wal` a method; it is a property.
         self._write_options = WriteOptions()
         cast(Any, self._write_options).disable_wal = True
+        self._writes_blobs = False
+        self._blob_check: BlobCheck | None = None
+        self._rewriting = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
+        self.before_deletes: list[Seeker] = []
+        """See View."""
         try:
             self.position = self._load_position()
         except (NewerFormat, ReadFailed):
@@ -182,12 +184,14 @@ class Database:
 
     def make_writable(self) -> None:
         """Reopen a read-only database for writing. After an error it is still open for reading."""
-        read_only, self._db = self._db, _open(self._path, read_only=False)
+        blobs = self.format >= POINTERS_FORMAT
+        read_only, self._db = self._db, open_rocksdb(self._path, read_only=False, blobs=blobs)
+        self._writes_blobs = blobs
         read_only.close()
 
     def _load_position(self) -> Position:
         row = self.get(CURSOR)
-        self._format = b"" if row is None else row[_CURSOR.size :]
+        self.format = int.from_bytes((row or b"")[_CURSOR.size :], "big") or 1
         if self.format > FORMAT:
             raise NewerFormat(
                 f"it has format {self.format} of the store, and this release reads {FORMAT} at most: "
@@ -198,16 +202,10 @@ class Database:
         index, requests_done, term, revision, row_bytes = _CURSOR.unpack_from(row)
         return Position(Cursor(index, requests_done, term), revision, row_bytes)
 
-    @property
-    def format(self) -> int:
-        """The least format that covers what the store holds."""
-        return int.from_bytes(self._format, "big") or 1
-
     def need_format(self, number: int) -> None:
         """The batch being built holds what came with this format: from its commit on no earlier release opens it."""
         assert number <= FORMAT
-        if number > self.format:
-            self._format = bytes((number,))
+        self.format = max(self.format, number)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
@@ -240,10 +238,10 @@ class Database:
 
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """As `scan`, the values alone: 0.3 us a row."""
-        if any(start <= row < end for row in self.pending):
+        if self.pending and any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))
         options = _up_to(end)
-        return self._column(self._db.iter(options), RdictIter.value, start, options)
+        return self._column(self._db.iter(options), "value", start, options)
 
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, from the last row to the first."""
@@ -263,7 +261,7 @@ class Database:
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """The committed rows of [start, end), without values: 0.2 us a row."""
         options = _up_to(end)
-        return self._column(self._db.iter(options), RdictIter.key, start, options)
+        return self._column(self._db.iter(options), "key", start, options)
 
     def verify(self, start: bytes = b"", end: bytes = ROWS_END) -> None:
         """Read [start, end), which checks the checksum of every block."""
@@ -279,19 +277,21 @@ class Database:
 
     def _items(self, rows: RdictIter, start: bytes, _options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         rows.seek(start)
-        while (row := rows.key()) is not None:
-            yield row, rows.value()
-            rows.next()
-        self._check(rows)
+        items = zip(iter(rows.key, None), iter(rows.value, None), strict=False)
+        return self._advancing(items, rows, _options)
 
-    def _column(
-        self, rows: RdictIter, read: Callable[[RdictIter], bytes | None], start: bytes, _options: ReadOptions
-    ) -> Iterator[bytes]:
+    def _column(self, rows: RdictIter, column: str, start: bytes, _options: ReadOptions) -> Iterator[bytes]:
         rows.seek(start)
-        while (found := read(rows)) is not None:
-            yield found
-            rows.next()
+        return self._advancing(iter(getattr(rows, column), None), rows, _options)
+
+    def _advancing(self, read: Iterator[_T], rows: RdictIter, options: ReadOptions) -> Iterator[_T]:
+        """Calls `rows.next` after each item of `read`, without a Python frame for each row."""
+        items = map(_FIRST, zip(read, iter(rows.next, True), strict=False))
+        return chain(items, self._checked_end(rows, options))
+
+    def _checked_end(self, rows: RdictIter, _options: ReadOptions) -> Iterator[Any]:
         self._check(rows)
+        yield from ()
 
     def _items_back(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         rows.seek_for_prev(end)  # rocksdict's bounds do not work downwards
@@ -307,10 +307,24 @@ class Database:
         except Exception as error:
             raise self._read_failed(error) from None
 
+    def missing(self, row: bytes) -> Exception:
+        """The error for an absent row that another row refers to."""
+        return self._read_failed(Exception(f"Corruption: row {row.hex()} is missing in {self._path}"))
+
+    def with_file(self, message: str) -> str:
+        """Adds the name of the corrupt file where RocksDB's message lacks it. A member that serves searches only a
+        slice at each call, so it may take several."""
+        if not message.startswith("Corruption") or self._path in message:
+            return message
+        if self._blob_check is None:
+            self._blob_check = BlobCheck(Path(self._path, name) for name in sorted(listed_blob_files(self._db)))
+        self._blob_check.advance(inf if self.on_read_error is None else 16 * MIB)
+        return f"{message} in {self._blob_check.corrupt}" if self._blob_check.corrupt else message
+
     def _read_failed(self, error: Exception) -> Exception:
         if type(error) is not Exception:
             return error
-        failed = ReadFailed(str(error).replace(self._opened_path, self._path))
+        failed = ReadFailed(self.with_file(str(error).replace(self._opened_path, self._path)))
         if self.on_read_error is not None:
             self.on_read_error(failed)
         return failed
@@ -321,7 +335,7 @@ class Database:
         """Write everything pending and the position, atomically. Raises the database's error; nothing is lost then."""
         cursor = position.cursor
         row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
-        self.pending[CURSOR] = row + self._format
+        self.pending[CURSOR] = row + bytes((self.format,)) if self.format > 1 else row
         self._write(self.pending.items())
         self.pending = {}
         self.position = position
@@ -330,7 +344,20 @@ class Database:
         """Write rows at once, beside the batch being built: for the slices of a compaction."""
         self._write(rows)
 
+    def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """As `write_apart`, while every existing View keeps its rows."""
+        self.before_deletes.append(self.seeker())
+        self.before_deletes = []
+        self._write(rows)
+
+    def _enable_blobs(self) -> None:
+        """Not before format 3: members of earlier releases reject a snapshot with blob files."""
+        if not self._writes_blobs and self.format >= POINTERS_FORMAT:
+            self._db.set_options({"enable_blob_files": "true"})
+            self._writes_blobs = True
+
     def _write(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        self._enable_blobs()
         batch = WriteBatch(raw_mode=True)
         put = batch.put
         delete = batch.delete
@@ -339,7 +366,12 @@ class Database:
                 delete(row)
             else:
                 put(row, value)
-        self._db.write(batch, self._write_options)
+        try:
+            self._db.write(batch, self._write_options)
+        except Exception as error:
+            if type(error) is Exception:
+                error.args = (self.with_file(str(error)),)
+            raise
 
     def check_writable(self) -> None:
         """Raise the error of a background flush or compaction that makes RocksDB reject writes."""
@@ -359,10 +391,28 @@ class Database:
         """Hard links of the files at `path`, which must not exist; flushes first what is not."""
         Checkpoint(self._db).create_checkpoint(path)
 
-    def defragment(self, start: bytes | None = None, end: bytes | None = None) -> None:
-        """Rewrite the files of [start, end), dropping what is deleted. Long: call it from a thread of its own."""
+    def defragment(self, blob_share: float = 1.0) -> None:
+        """Rewrite the SST files and this share of the blob files, the oldest first, dropping what is deleted.
+
+        Long: call it from a thread of its own.
+        """
+        with self._rewriting:
+            self._enable_blobs()
+            self._compact(CompactOptions())  # frees the blob files that hold only garbage, without copying
+            if not self._writes_blobs:
+                return
+            options = CompactOptions()
+            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+            # Only for this run: otherwise every compaction would copy the oldest values, garbage or not.
+            try:
+                self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(blob_share)})
+                self._compact(options)
+            finally:
+                self._db.set_options({_BLOB_GC: "false"})
+
+    def _compact(self, options: CompactOptions) -> None:
         errors = self._property(_BACKGROUND_ERRORS)
-        self._db.compact_range(start, end)  # RocksDB's C API drops the status
+        self._db.compact_range(None, None, options)  # RocksDB's C API drops the status
         self.check_writable()
         if self._property(_BACKGROUND_ERRORS) > errors:
             raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
@@ -372,7 +422,13 @@ class Database:
     @property
     def size_bytes(self) -> int:
         """Files and memtables together; files that a compaction replaced and a reader still holds do not count."""
-        return self._property("rocksdb.live-sst-files-size") + self.unflushed_bytes
+        return self._property("rocksdb.live-sst-files-size") + self._property(_BLOB_BYTES) + self.unflushed_bytes
+
+    @property
+    def blob_usage(self) -> BlobUsage:
+        """Deleted values count as garbage once RocksDB has compacted their rows."""
+        names = ("rocksdb.num-blob-files", _BLOB_BYTES, "rocksdb.live-blob-file-garbage-size")
+        return BlobUsage(*map(self._property, names))
 
     @property
     def unflushed_bytes(self) -> int:
@@ -385,12 +441,19 @@ class Database:
         # Not `compaction-pending`, which stays 0 after a compaction has failed.
         if not self._property("rocksdb.estimate-pending-compaction-bytes"):
             return 0
-        return min(self.size_bytes, _MAX_COMPACTION_BYTES)
+        return min(self.size_bytes - self._property(_BLOB_BYTES), _MAX_COMPACTION_BYTES)
 
     def unlisted_files(self) -> list[str]:
         """Data files that the MANIFEST lacks, after a crash or its truncation. Opening for writing deletes them."""
-        listed = {Path(file["name"]).name for file in self._db.live_files()}
-        return sorted({file.name for file in Path(self._path).glob("[0-9]*.sst")} - listed)
+        listed = {Path(file["name"]).name for file in self._db.live_files()} | listed_blob_files(self._db)
+        files = Path(self._path).glob("[0-9]*")
+        return sorted({file.name for file in files if file.suffix in (".sst", ".blob")} - listed)
+
+    def check_blob_files(self) -> None:
+        """Raise ReadFailed if one is missing. RocksDB notices that only when it reads from it."""
+        for name in sorted(listed_blob_files(self._db)):
+            if not Path(self._path, name).exists():
+                raise ReadFailed(f"Corruption: {Path(self._path, name)} is missing")
 
     def _property(self, name: str) -> int:
         value = self._db.property_int_value(name)
@@ -398,8 +461,16 @@ class Database:
         return value
 
     def close(self) -> None:
-        """Close. Iterators still referenced keep the lock."""
-        self._db.close()
+        """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
+        aborts = self._rewriting.locked()
+        if aborts:
+            self._db.cancel_all_background(True)  # flushes first
+        with self._rewriting:
+            try:
+                self._db.close()
+            except Exception as error:
+                if not (aborts and "Shutdown in progress" in str(error)):
+                    raise
 
 
 def _up_to(end: bytes) -> ReadOptions:

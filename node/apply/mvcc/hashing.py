@@ -13,10 +13,9 @@ import google_crc32c
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import key_of, varint
-from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, META, history_from, versions_of
+from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, META, TOMBSTONE_ROW_BYTES, history_from, versions_of
 
 _TABLE_NAME: Final = b"key"
-_TOMBSTONE_ROW_BYTES: Final = 1 + MARK_BYTES + 1
 _NO_SUCCESSOR: Final = b"\xff" * 8
 _CHUNK_ROWS: Final = 100
 _SLICE_BYTES: Final = 2 << 20
@@ -95,7 +94,7 @@ class HashRun:
 
     def _add(self, row: bytes, kv: bytes, kept: list[bytes], kept_if_dead: list[bytes]) -> None:
         main = row[1:9]
-        is_tombstone = len(row) == _TOMBSTONE_ROW_BYTES
+        is_tombstone = len(row) == TOMBSTONE_ROW_BYTES
         if main > self._compacted:
             kept.append(row[1:] + kv)
             if not self._live:
@@ -124,7 +123,7 @@ class HashRun:
 
 
 class StorageHash:
-    """Hash (H12): every table but the meta rows. Depends on how far compaction has come; for tests."""
+    """Hash (H12): every table but the meta rows. Depends on how far compaction and migration have come; for tests."""
 
     __slots__ = ("_rows", "sum")
 

@@ -9,7 +9,8 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.keyspace import Change, Event
 from kvorum.node.apply.mvcc.message import deleted_key_value, key_of
-from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, history_from, main_of, versions_of
+from kvorum.node.apply.mvcc.past import PastVersions
+from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_from, main_of
 
 # [start, end) of keys, end None when open.
 Interval = tuple[bytes, bytes | None]
@@ -17,8 +18,6 @@ Interval = tuple[bytes, bytes | None]
 HistorySteps = Generator[None, None, tuple[list[Event], int]]
 
 STEP_ROWS: Final = 2048
-
-_TOMBSTONE_ROW_BYTES: Final = 1 + MARK_BYTES + 1
 
 
 class KeyRanges:
@@ -72,11 +71,11 @@ def read_history(
     # The state before the revision being read, of the keys seen in this slice: None is "not live".
     seen: dict[bytes, bytes | None] = {}
     seen_in_revision: dict[bytes, bytes | None] = {}
-    previous = _PreviousValues(database, compacted_revision)
+    previous = PastVersions(database, max(from_revision - 1, 0))
     revision = 0
     rows = 0
     size_bytes = 0
-    for row, kv in database.committed(history_from(from_revision), history_from(to_revision + 1)):
+    for row, kv in database.scan(history_from(from_revision), history_from(to_revision + 1)):
         main = main_of(row)
         if main != revision:
             if changes:
@@ -93,11 +92,11 @@ def read_history(
         key = key_of(kv)
         if not key or (ranges is not None and key not in ranges):
             continue
-        is_delete = len(row) == _TOMBSTONE_ROW_BYTES
+        is_delete = len(row) == TOMBSTONE_ROW_BYTES
         before = None
         if want_prev:
-            before = seen[key] if key in seen else previous.before(key, main)
-            seen[key] = before
+            if main > compacted_revision:
+                before = seen[key] if key in seen else previous.get(key)
             seen_in_revision[key] = None if is_delete else kv
             size_bytes += len(before or b"")
         size_bytes += len(kv)
@@ -111,32 +110,3 @@ def _last_of_each(changes: list[Change]) -> list[Change]:
     """What a compaction to the revision of these changes leaves of them, whether it has deleted its rows yet or not."""
     last = {change[1]: position for position, change in enumerate(changes)}
     return [change for position, change in enumerate(changes) if last[change[1]] == position]
-
-
-class _PreviousValues:
-    """Looks up the version of a key before a revision, in one view of the database."""
-
-    __slots__ = ("_compacted", "_database", "_seeker")
-
-    def __init__(self, database: Database, compacted_revision: int) -> None:
-        self._database = database
-        self._seeker = database.seeker()
-        self._compacted = compacted_revision
-
-    def before(self, key: bytes, main: int) -> bytes | None:
-        if main - 1 < self._compacted:
-            return None
-        prefix = versions_of(key)
-        seeker = self._seeker
-        seeker.seek_for_prev(prefix + main.to_bytes(8, "big"))
-        if not seeker.valid():
-            return None
-        version: bytes = seeker.key()
-        if not version.startswith(prefix) or seeker.value():
-            return None
-        row = HISTORY + version[-MARK_BYTES:]
-        kv = self._database.get(row)
-        if kv is None:  # a compaction has overtaken this read; the seeker's view still has the row
-            seeker.seek(row)
-            kv = seeker.value() if seeker.valid() else None
-        return kv

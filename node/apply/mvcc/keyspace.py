@@ -2,13 +2,16 @@
 
 from typing import Final, Protocol
 
+from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import Current, Entry
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
+from kvorum.node.apply.mvcc.deltas import Deltas
 from kvorum.node.apply.mvcc.message import deleted_key_value, key_value, tombstone
+from kvorum.node.apply.mvcc.pointers import POINTER, pointer, size_of
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, mark, versions_of
 
 # One change, as the watch process wants it: whether it is a deletion, the key, the KeyValue of the event, and the
-# KeyValue before the whole transaction or None. A plain tuple: one is made for every put.
+# stored row before the whole transaction or None (see `Store.load_previous`). A plain tuple: every put makes one.
 Change = tuple[bool, bytes, bytes, bytes | None]
 # All changes of one revision, in order.
 Event = tuple[int, list[Change]]
@@ -36,7 +39,7 @@ class Keyspace:
     commit. History up to `compacted_revision` may be gone.
 
     `history_bytes` are the keys and values of the rows of history and versions that were ever written; `live_bytes`
-    those of the live keys, which hold each live value a second time.
+    those of the live keys, each counted with its whole KeyValue. Neither depends on the format.
     """
 
     __slots__ = (
@@ -44,6 +47,7 @@ class Keyspace:
         "compacted_revision",
         "current",
         "database",
+        "deltas",
         "history_bytes",
         "leases",
         "live_bytes",
@@ -55,6 +59,7 @@ class Keyspace:
     ) -> None:
         self.database = database
         self.current = current
+        self.deltas = Deltas(database)
         self.leases = leases
         self.revision = database.position.revision
         self.committed_revision = self.revision
@@ -62,10 +67,8 @@ class Keyspace:
         self.history_bytes = database.position.row_bytes - live_bytes
         self.compacted_revision = compacted_revision
 
-    def put(self, key: bytes, value: bytes, lease: int, main: int, sub: int) -> tuple[bytes, Entry | None]:
-        """Write one version of a key at (main, sub); returns its KeyValue and the entry before."""
-        current = self.current
-        previous = current.get(key)
+    def put(self, key: bytes, value: bytes, lease: int, main: int, sub: int, previous: Entry | None) -> bytes:
+        """Write one version of a key at (main, sub), `previous` being its entry; returns its KeyValue."""
         if previous is None:
             create_revision = main
             version = 1
@@ -74,23 +77,34 @@ class Keyspace:
         else:
             replaced, create_revision, _, version, old_lease = previous
             version += 1
-            self.live_bytes -= len(replaced)
-        kv = key_value(key, create_revision, main, version, value, lease)
-        current.put(key, (kv, create_revision, main, version, lease))
+            self.live_bytes -= size_of(replaced) if replaced[0] == POINTER else len(replaced)
+        stored = kv = key_value(key, create_revision, main, version, value, lease)
+        size = len(kv)
         revision_mark = mark(main, sub)
-        pending = self.database.pending
-        pending[HISTORY + revision_mark] = kv
-        pending[CURRENT + key] = kv
+        history_row = HISTORY + revision_mark
         version_row = versions_of(key) + revision_mark
-        pending[version_row] = b""
-        self.live_bytes += len(kv)
-        self.history_bytes += len(kv) + len(version_row) + _HISTORY_KEY_BYTES
+        database = self.database
+        pending = database.pending
+        if database.format >= POINTERS_FORMAT:
+            pending[version_row] = size.to_bytes(4)
+            if size >= engine.LARGE_BYTES:
+                stored = pointer(history_row, size, key_value(key, create_revision, main, version, b"", lease))
+        else:
+            pending[version_row] = b""
+        pending[history_row] = kv
+        pending[CURRENT + key] = stored
+        if previous is None:
+            self.current.add(key, (stored, main, main, 1, lease))
+        else:
+            self.current.replace(key, (stored, create_revision, main, version, lease))
+        self.live_bytes += size
+        self.history_bytes += size + len(version_row) + _HISTORY_KEY_BYTES
         if old_lease != lease:
             if old_lease:
                 self.leases.detach(key, old_lease)
             if lease:
                 self.leases.attach(key, lease)
-        return kv, previous
+        return kv
 
     def delete(self, key: bytes, previous: Entry, main: int, sub: int) -> bytes:
         """Delete a live key at (main, sub), `previous` being its entry. Returns the KeyValue of the event."""
@@ -102,7 +116,7 @@ class Keyspace:
         pending[CURRENT + key] = None
         version_row = versions_of(key) + revision_mark
         pending[version_row] = TOMBSTONE
-        self.live_bytes -= 1 + len(key) + len(previous[0])
+        self.live_bytes -= 1 + len(key) + size_of(previous[0])
         self.history_bytes += len(kv) + len(version_row) + _HISTORY_KEY_BYTES + 2
         if previous[4]:
             self.leases.detach(key, previous[4])

@@ -65,7 +65,7 @@ def deleted_key_value(key: bytes, mod_revision: int) -> bytes:
 
 
 def key_of(kv: bytes) -> bytes:
-    """The key of a KeyValue written by `key_value` or `tombstone`; empty for the row of a skipped revision."""
+    """The key of a KeyValue in history; empty for the row of a skipped revision."""
     if not kv:
         return b""
     size = kv[1]
@@ -122,6 +122,12 @@ class Headers:
         number = varint(revision)
         return self._starts[len(number)] + number + self._suffix
 
+    def put_in_txn(self, revision: int) -> bytes:
+        """The TxnResponse of a transaction that succeeded with one plain put."""
+        number = varint(revision)
+        size = len(number)
+        return b"".join((self._starts[size], number, self._suffix, _PUT_IN_TXN[size], number))
+
     @staticmethod
     def inner(revision: int) -> bytes:
         """The header of an operation inside a transaction: the revision alone (T25)."""
@@ -130,3 +136,6 @@ class Headers:
 
 
 INNER_TXN_HEADER: Final = b"\n\0"  # present and empty (T26)
+
+# `succeeded`, then ResponseOp, PutResponse and its header up to the revision, by the size of the revision's varint.
+_PUT_IN_TXN: Final = [bytes((0x10, 1, 0x1A, size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)]

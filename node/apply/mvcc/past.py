@@ -1,18 +1,18 @@
 """Which version of each key a past revision sees.
 
-A revision shortly before the current one is found by going back: the keys changed since are looked up, all others are
-as they are now. Pages of a long list, which all ask for the first page's revision, are read so. Any other revision is
-found by a scan of all versions in the range.
+A recent revision is the current table with the keys changed since (`deltas.py`) looked up in history. If that delta
+would cost more than the range itself, all versions in the range are scanned instead.
 """
 
 from collections.abc import Iterator
 from itertools import islice
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.database import Database, overlay
+from kvorum.node.apply.mvcc import deltas
+from kvorum.node.apply.mvcc.database import Database, View, overlay
 from kvorum.node.apply.mvcc.keyspace import Keyspace
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.rows import (
@@ -20,15 +20,19 @@ from kvorum.node.apply.mvcc.rows import (
     CURRENT_END,
     HISTORY,
     MARK_BYTES,
+    TOMBSTONE,
+    TOMBSTONE_ROW_BYTES,
     VERSIONS_END,
-    history_from,
+    main_of,
     versions_from,
     versions_of,
 )
 
-# Going back reads so many rows of history at most (0.4 us each), and looks up so many keys (10 us each): 3 ms.
-BACK_ROWS: Final = 2000
-BACK_KEYS: Final = 200
+BACK_ROWS: Final = 500
+"""A delta may read so many rows of history, and as many again for every `_KEYS_PER_BUDGET` live keys of its range."""
+
+_KEYS_PER_BUDGET: Final = 1000
+_PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, whereas each would need its own scan
 _CHUNK_ROWS: Final = 100
 
 
@@ -58,7 +62,7 @@ class PastScan:
         best = self._best
         found = self.rows
         versions = list(islice(self._versions, count))
-        for row, tombstone in versions:
+        for row, value in versions:
             row_key = row[:-MARK_BYTES]
             if row_key != key:
                 if best is not None:
@@ -67,7 +71,7 @@ class PastScan:
                 key = row_key
             revision_mark = row[-MARK_BYTES:]
             if revision_mark < at:
-                best = None if tombstone else HISTORY + revision_mark
+                best = None if value == TOMBSTONE else HISTORY + revision_mark
         self._key = key
         self._best = best
         if len(versions) == count:
@@ -78,12 +82,38 @@ class PastScan:
         return True
 
 
-def version_at(database: Database, key: bytes, at: int) -> bytes | None:
-    """The history row of the version of one key that revision `at` sees; None where it was not live."""
-    prefix = versions_of(key)
-    for row, tombstone in database.scan_back(prefix, prefix + (at + 1).to_bytes(8, "big")):
-        return None if tombstone else HISTORY + row[-MARK_BYTES:]
-    return None
+class PastVersions:
+    """Looks up single keys at revision `at`, in the view of its creation."""
+
+    __slots__ = ("_before", "_seeker", "_uncommitted", "view")
+
+    def __init__(self, database: Database, at: int) -> None:
+        self._seeker = database.seeker()
+        self.view = View(database)
+        self._before = (at + 1).to_bytes(8, "big")
+        self._uncommitted: dict[bytes, bytes | None] = {}
+        if at > database.position.revision:
+            end = HISTORY + self._before
+            for row, kv in database.pending.items():  # in the order of their revisions
+                if kv and HISTORY < row < end:
+                    self._uncommitted[key_of(kv)] = None if len(row) == TOMBSTONE_ROW_BYTES else row
+
+    def row(self, key: bytes) -> bytes | None:
+        """The history row of the key's version; None if it was not live."""
+        if key in self._uncommitted:
+            return self._uncommitted[key]
+        prefix = versions_of(key)
+        seeker = self._seeker
+        seeker.seek_for_prev(prefix + self._before)
+        if not seeker.valid():
+            return None
+        version: bytes = seeker.key()
+        return HISTORY + version[-MARK_BYTES:] if version.startswith(prefix) and seeker.value() != TOMBSTONE else None
+
+    def get(self, key: bytes) -> bytes | None:
+        """The KeyValue of that version."""
+        row = self.row(key)
+        return None if row is None else self.view.get(row)
 
 
 def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
@@ -95,51 +125,56 @@ def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
             yield kv
 
 
-class Rewound(NamedTuple):
-    """A range of the current table and how it was at a past revision: rows to lay over it, and the live keys then."""
+class PastRange:
+    """[start, end) at revision `at`. Call `advance` until it is ready, then `count` and `stored` before any write."""
 
-    start: bytes
-    end: bytes
-    changed: list[tuple[bytes, bytes | None]]
-    live_keys: int
+    def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, *, is_paged: bool) -> None:
+        self._keyspace = keyspace
+        self._start, self._end, self._at = start, None if end is None else max(start, end), at
+        first, last = keyspace.current.ranks(start, end)
+        budget = BACK_ROWS + BACK_ROWS * (last - first) // (_PAGED_KEYS_PER_BUDGET if is_paged else _KEYS_PER_BUDGET)
+        self._delta = keyspace.deltas.get(start, end, at)
+        self._give_up_at = self._delta.rows_read + budget
+        self._scan: PastScan | None = None
+        if keyspace.revision - main_of(self._delta.position) >= budget:
+            self._scan = PastScan(keyspace.database, start, end, at)
 
-    def values(self, database: Database, *, back: bool) -> Iterator[bytes]:
-        """The KeyValues in key order, or `back`; the view is that of the call."""
-        if back:
-            rows = overlay(database.scan_back(self.start, self.end), self.changed[::-1], back=True)
-        elif self.changed:
-            rows = overlay(database.scan(self.start, self.end), self.changed)
-        else:
-            return database.scan_values(self.start, self.end)
-        return map(itemgetter(1), rows)
+    @property
+    def scans(self) -> bool:
+        """Whether all versions of the range are read."""
+        return self._scan is not None
 
+    def advance(self, rows: int) -> bool:
+        """Reads up to so many rows; True when it is ready. Raises Compacted."""
+        if self._scan is not None:
+            return self._scan.advance(rows)
+        if self._at < self._keyspace.compacted_revision:
+            raise ApiError(errors.COMPACTED)
+        delta = self._delta
+        if delta.advance(min(rows, BACK_ROWS)):
+            return True
+        if delta.rows_read >= self._give_up_at or delta.size_bytes > deltas.MAX_BYTES:
+            self._scan = PastScan(self._keyspace.database, self._start, self._end, self._at)
+        return False
 
-def rewind(keyspace: Keyspace, start: bytes, end: bytes | None, at: int) -> Rewound | None:
-    """[start, end) at revision `at`, which is not compacted; None when too much has happened since."""
-    database = keyspace.database
-    changed: dict[bytes, bytes | None] = {}
-    since = database.scan(history_from(at + 1), history_from(keyspace.revision + 1))
-    rows = list(islice(since, BACK_ROWS + 1))
-    if len(rows) > BACK_ROWS:
-        return None
-    for _, kv in rows:
-        key = key_of(kv)
-        if key >= start and (end is None or key < end):
-            changed[key] = None
-    if len(changed) > BACK_KEYS:
-        return None
-    first, last = keyspace.current.ranks(start, end)
-    live = last - first
-    index = keyspace.current.index
-    for key in changed:
-        row = version_at(database, key, at)
-        if row is not None:
-            changed[key] = database.get(row)
-            live += 1
-        live -= key in index
-    return Rewound(
-        CURRENT + start,
-        CURRENT_END if end is None else CURRENT + max(start, end),
-        sorted((CURRENT + key, kv) for key, kv in changed.items()),
-        live,
-    )
+    def count(self) -> int:
+        """How many keys were live."""
+        if self._scan is not None:
+            return len(self._scan.rows)
+        first, last = self._keyspace.current.ranks(self._start, self._end)
+        return last - first - self._delta.growth(self._start)
+
+    def stored(self, limit: int, *, back: bool = False) -> Iterator[bytes]:
+        """The first stored rows in key order, or the last ones backwards; the view is that of the call."""
+        database = self._keyspace.database
+        if self._scan is not None:
+            found = self._scan.rows
+            return values_of(database, (found[::-1] if back else found)[:limit])
+        if self._delta.is_empty(self._start):
+            current = self._keyspace.current
+            return islice(current.scan(*current.ranks(self._start, self._end), back=back), limit)
+        scan = database.scan_back if back else database.scan
+        rows = scan(CURRENT + self._start, CURRENT_END if self._end is None else CURRENT + self._end)
+        versions = PastVersions(database, self._at)
+        changed = ((CURRENT + key, versions.get(key)) for key in self._delta.changed(self._start, back=back))
+        return islice(map(itemgetter(1), overlay(rows, changed, back=back)), limit)

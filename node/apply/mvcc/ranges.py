@@ -13,9 +13,9 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, strip_value, varint
-from kvorum.node.apply.mvcc.past import PastScan, rewind, values_of, version_at
+from kvorum.node.apply.mvcc.past import PastRange, PastVersions
+from kvorum.node.apply.mvcc.pointers import metadata
 from kvorum.node.apply.mvcc.reading import WHOLE_BYTES, Reading
-from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -49,6 +49,13 @@ def check_revision(keyspace: Keyspace, revision: int) -> None:
         raise ApiError(errors.COMPACTED)
 
 
+def key_values(keyspace: Keyspace, request: RangeRequest, stored: Iterator[bytes]) -> Iterator[bytes]:
+    """The KeyValues of stored rows; large values are loaded only if the request needs them."""
+    if request.keys_only and request.sort_target != _VALUE:
+        return map(metadata, stored)
+    return keyspace.current.load_all(stored)
+
+
 class RangeRead(Reading):
     """A RangeRequest being answered. `step` until it returns the RangeResponse, which begins with `header`.
 
@@ -59,11 +66,11 @@ class RangeRead(Reading):
     __slots__ = (
         "_chunk_rows",
         "_count",
-        "_database",
         "_filter",
         "_joined",
         "_keep_lease",
         "_kept",
+        "_keyspace",
         "_limit",
         "_loose_bytes",
         "_output_bytes",
@@ -86,7 +93,7 @@ class RangeRead(Reading):
         """Raises FutureRev and Compacted."""
         check_revision(keyspace, request.revision)
         self._request = request
-        self._database = keyspace.database
+        self._keyspace = keyspace
         self._limit = request.limit if request.limit > 0 else ALL_ROWS
         self._filter = has_filters(request)
         self._keep_lease = request.sort_target == _VALUE
@@ -97,7 +104,7 @@ class RangeRead(Reading):
         self._joined: list[bytes] = []
         self._kept = self._read_rows = self._read_bytes = 0
         self._output_rows = self._output_bytes = 0
-        self._past: PastScan | None = None
+        self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
         self._sort_key = None if request.sort_target == _KEY else SORT_KEYS[request.sort_target]
@@ -128,45 +135,38 @@ class RangeRead(Reading):
         if rows == 0:
             return
         back = self._reverse and self._sort_key is None
+        first, last = (last - rows, last) if back else (first, first + rows)
         if rows <= _LOOK_UPS:
-            keys = current.index[last - rows : last] if back else current.index[first : first + rows]
-            entries = [entry for key in keys if (entry := current.get(key)) is not None]
-            assert len(entries) == rows
-            self._source = iter([entry[0] for entry in (reversed(entries) if back else entries)])
-        elif back:
-            # From the last live key to the first, so that no deleted rows before or after them are crossed.
-            rows_back = keyspace.database.scan_back(
-                CURRENT + current.index[first], CURRENT + current.index[last - 1] + b"\0"
-            )
-            self._source = islice(map(itemgetter(1), rows_back), rows)
+            found = [entry[0] for key in current.index[first:last] if (entry := current.get(key)) is not None]
+            assert len(found) == rows
+            stored = reversed(found) if back else iter(found)
         else:
-            stop = CURRENT_END if end is None else CURRENT + end
-            self._source = islice(keyspace.database.scan_values(CURRENT + current.index[first], stop), rows)
+            stored = current.scan(first, last, back=back)
+        self._source = key_values(keyspace, self._request, stored)
 
     def _open_past(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
         request = self._request
         if not request.range_end:
-            row = version_at(self._database, start, request.revision)
-            self._start_past([] if row is None else [row])
+            kv = PastVersions(keyspace.database, request.revision).get(start)
+            self._count = int(kv is not None)
+            self.rows = 0 if request.count_only else self._count
+            if kv is not None and self.rows:
+                self._source = iter((kv,))
             return
-        rewound = rewind(keyspace, start, end, request.revision)
-        if rewound is None:
+        past = PastRange(keyspace, start, end, request.revision, is_paged=self._read_limit < ALL_ROWS)
+        if not past.scans and past.advance(ALL_ROWS):
+            self._start_past(past)
+        else:
             self._count = 0
             self.rows = ALL_ROWS
-            self._past = PastScan(self._database, start, end, request.revision)
-            return
-        self._count = rewound.live_keys
-        self.rows = 0 if request.count_only else min(self._count, self._read_limit)
-        if self.rows:
-            back = self._reverse and self._sort_key is None
-            self._source = islice(rewound.values(self._database, back=back), self.rows)
+            self._past = past
 
-    def _start_past(self, rows: list[bytes]) -> None:
-        self._count = len(rows)
-        self.rows = 0 if self._request.count_only else min(len(rows), self._read_limit)
-        if self._reverse and self._sort_key is None:
-            rows.reverse()
-        self._source = values_of(self._database, rows[: self.rows])
+    def _start_past(self, past: PastRange) -> None:
+        self._count = past.count()
+        self.rows = 0 if self._request.count_only else min(self._count, self._read_limit)
+        if self.rows:
+            stored = past.stored(self.rows, back=self._reverse and self._sort_key is None)
+            self._source = key_values(self._keyspace, self._request, stored)
 
     @property
     def expected_bytes(self) -> int:
@@ -193,7 +193,7 @@ class RangeRead(Reading):
         if self._past is not None:
             if not self._past.advance(rows):
                 return None
-            self._start_past(self._past.rows)
+            self._start_past(self._past)
             self._past = None
             if rows < ALL_ROWS:
                 return None

@@ -3,8 +3,12 @@
 A table is a one-byte prefix. The three tables of keys and their bytes:
 
 - history `k` + main (8 bytes, big-endian) + `_` + sub (8 bytes) [+ `t` for a tombstone]: the KeyValue message
-- current `c` + user key: the KeyValue message of a live key
-- versions `v` + escaped user key + main + `_` + sub: empty, or `t` for a tombstone
+- current `c` + user key: the KeyValue message of a live key, or a pointer into history (`pointers.py`)
+- versions `v` + escaped user key + main + `_` + sub: `t` for a tombstone; otherwise empty or, from format 3 on, the
+  size of the KeyValue (4 bytes)
+
+The prefix `K` is reserved for further keyspaces (`K` + id + table + row). Pointers hold no such prefix, so adding them
+rewrites no row.
 
 A restore that skips revisions leaves a history row without a value, and its version row of the empty key: only hashes
 and files see them.
@@ -27,11 +31,14 @@ VERSIONS_END: Final = b"w"
 
 CURSOR: Final = META + b"cursor"
 LIVE_BYTES: Final = META + b"live-bytes"
+MIGRATION: Final = META + b"migration"
 COMPACTION_SCHEDULED: Final = META + b"compaction-scheduled"
 COMPACTION_FINISHED: Final = META + b"compaction-finished"
 
 TOMBSTONE: Final = b"t"
 MARK_BYTES: Final = 17
+TOMBSTONE_ROW_BYTES: Final = 1 + MARK_BYTES + 1
+"""Of the key of a history row."""
 
 _MARK: Final = struct.Struct(">QcQ")
 _KEY_END: Final = b"\0\x01"
@@ -64,3 +71,8 @@ def versions_of(key: bytes) -> bytes:
 def versions_from(key: bytes) -> bytes:
     """The least possible version row of any key >= `key`."""
     return VERSIONS + key.replace(b"\0", b"\0\xff")
+
+
+def key_of_version(row: bytes) -> bytes:
+    """The user key of a version row."""
+    return row[1 : -MARK_BYTES - len(_KEY_END)].replace(b"\0\xff", b"\0")

@@ -13,17 +13,21 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import Current
-from kvorum.node.apply.mvcc.database import MIB, Cursor, Database, Position
+from kvorum.node.apply.mvcc.database import Cursor, Database, Position
+from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, read_history
 from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, HeaderFields, Headers, varint
+from kvorum.node.apply.mvcc.migration import Migration
+from kvorum.node.apply.mvcc.pointers import POINTER, size_of
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
 from kvorum.node.apply.mvcc.reading import Reading
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import Writing, check_put, delete_body, execute, plan, prev_kv_field, put_values
 from kvorum.node.check import check_range
+from kvorum.node.guarded_txn import GuardedPut
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -39,6 +43,10 @@ CACHE_BYTES: Final = 32 * MIB
 
 EMPTY_BYTES: Final = 16 << 10
 """What a database without a key takes: its manifest, its settings, the member's own rows."""
+
+HASHED_KEYS: Final = 10_000
+HASHED_BYTES: Final = 4 * MIB
+"""Up to this much live data every compaction leaves a hash (H8), which reads the whole store."""
 
 _LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the position that it belongs to, and the number
 
@@ -88,6 +96,9 @@ class Store:
         self.keyspace = Keyspace(
             database, Current(database, keys, cache_bytes), leases, self.compaction.compacted_revision, live_bytes
         )
+        self.migration = Migration(database)
+        self.hashes_compactions = False
+        """Whether compactions leave a hash however large the store is."""
         self.cursor = database.position.cursor
         self._headers = Headers(identity)
         self._events: list[Event] = []
@@ -131,17 +142,18 @@ class Store:
         keyspace = self.keyspace
         if message.ignore_value or message.ignore_lease:
             check_put(keyspace, message)
-            value, lease = put_values(message, keyspace.current.get(key))
+            value, lease = put_values(keyspace, message)
         else:
             if lease and not keyspace.leases.exists(lease):
                 raise ApiError(errors.LEASE_NOT_FOUND)
             value = message.value
         revision = keyspace.revision + 1
-        kv, previous = keyspace.put(key, value, lease, revision, 0)
+        previous = keyspace.current.get(key)
+        kv = keyspace.put(key, value, lease, revision, 0, previous)
         keyspace.revision = revision
         self._events.append((revision, [(False, key, kv, None if previous is None else previous[0])]))
         if message.prev_kv:
-            return self._headers.full(revision) + prev_kv_field(message, previous)
+            return self._headers.full(revision) + prev_kv_field(keyspace, message, previous)
         return self._headers.full(revision)
 
     def delete_range(self, request: bytes) -> bytes:
@@ -158,6 +170,19 @@ class Store:
         body = execute(self.keyspace, path, writing)
         self._finish(writing)
         return self.header() + body
+
+    def guarded_put(self, fields: GuardedPut) -> bytes | None:
+        """The TxnResponse if the put succeeds; otherwise None, and `txn` gives the response or the error."""
+        key, mod_revision, value, lease = fields
+        keyspace = self.keyspace
+        previous = keyspace.current.get(key)
+        if mod_revision != (0 if previous is None else previous[2]) or (lease and not keyspace.leases.exists(lease)):
+            return None
+        revision = keyspace.revision + 1
+        kv = keyspace.put(key, value, lease, revision, 0, previous)
+        keyspace.revision = revision
+        self._events.append((revision, [(False, key, kv, None if previous is None else previous[0])]))
+        return self._headers.put_in_txn(revision)
 
     def delete_keys(self, keys: Iterable[bytes]) -> bool:
         """Delete those of the keys that live, as one transaction in the order given; whether there was any.
@@ -183,7 +208,9 @@ class Store:
             raise ApiError(errors.COMPACTED)
         if revision > self.keyspace.revision:
             raise ApiError(errors.FUTURE_REV)
-        self.compaction.schedule(revision)
+        keys = len(self.keyspace.current.index)
+        hashed = self.hashes_compactions or (keys <= HASHED_KEYS and self.keyspace.live_bytes <= HASHED_BYTES)
+        self.compaction.schedule(revision, hashed=hashed, retained_rows=keys + self.revision - revision)
         self.keyspace.compacted_revision = revision
         return self.header()
 
@@ -204,10 +231,17 @@ class Store:
         self.cursor = cursor
 
     def take_events(self) -> list[Event]:
-        """The events of every revision since the last call, in order. Take them after `commit`."""
+        """The events of every revision since the last call, in order."""
         events = self._events
         self._events = []
         return events
+
+    def load_previous(self, events: list[Event]) -> None:
+        """Replaces the pointers among the previous values with their KeyValues. Call it before compaction continues."""
+        for _, changes in events:
+            for position, (is_delete, key, kv, stored) in enumerate(changes):
+                if stored is not None and stored[0] == POINTER:
+                    changes[position] = (is_delete, key, kv, self.keyspace.current.load(stored))
 
     # --- reads -------------------------------------------------------------------------------------------------------
 
@@ -225,6 +259,8 @@ class Store:
         if entry is None:
             return self._headers.full(keyspace.revision)
         kv = entry[0]
+        if kv[0] == POINTER:
+            kv = keyspace.current.load(kv)
         size = len(kv)
         return b"".join(
             (
@@ -291,11 +327,11 @@ class Store:
         ranges: KeyRanges | None = None,
         want_prev: bool = False,
     ) -> HistorySteps:
-        """Past events from `from_revision` on, up to the last commit, as `read_history` says. Raises Compacted."""
+        """Past events from `from_revision` on, as `read_history` says. Raises Compacted."""
         return read_history(
             self.database,
             from_revision,
-            self.keyspace.committed_revision,
+            self.keyspace.revision,
             self.keyspace.compacted_revision,
             max_rows=max_rows,
             max_bytes=max_bytes,
@@ -336,7 +372,7 @@ def _live_keys(database: Database) -> tuple[list[bytes], int]:
     live_bytes = 0
     for row, kv in database.committed(CURRENT, CURRENT_END):
         keys.append(row[1:])
-        live_bytes += len(row) + len(kv)
+        live_bytes += len(row) + size_of(kv)
     return keys, live_bytes
 
 

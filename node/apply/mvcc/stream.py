@@ -10,9 +10,8 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
 from kvorum.node.apply.mvcc.message import Headers, key_of, repeated, strip_value, varint
-from kvorum.node.apply.mvcc.past import PastScan, rewind, values_of
-from kvorum.node.apply.mvcc.ranges import ALL_ROWS, SORT_KEYS, check_revision
-from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END
+from kvorum.node.apply.mvcc.past import PastRange
+from kvorum.node.apply.mvcc.ranges import ALL_ROWS, SORT_KEYS, check_revision, key_values
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -70,7 +69,7 @@ class RangeStream:
         self._chunk_rows = ALL_ROWS if request.limit < 0 else _FIRST_ROWS
         self._chunk: list[bytes] = []
         self._chunk_bytes = 0
-        self._past: PastScan | None = None
+        self._past: PastRange | None = None
         self._source: Iterator[bytes] | None = None
         self._sort_key = None if request.sort_target == RangeRequest.KEY else SORT_KEYS[request.sort_target]
         self._sorted_chunks: list[list[tuple[Any, bytes]]] = []
@@ -139,24 +138,16 @@ class RangeStream:
         if self._at == keyspace.revision:
             first, last = keyspace.current.ranks(self._start, self._end)
             self._counted(last - first)
-            self._source = iter(())
-            if self._left:
-                stop = CURRENT_END if self._end is None else CURRENT + self._end
-                self._source = keyspace.database.scan_values(CURRENT + keyspace.current.index[first], stop)
+            self._source = key_values(keyspace, self._request, keyspace.current.scan(first, last))
             return True
         if self._past is None:
             if self._at < keyspace.compacted_revision:
                 raise ApiError(errors.COMPACTED)
-            rewound = rewind(keyspace, self._start, self._end, self._at)
-            if rewound is not None:
-                self._counted(rewound.live_keys)
-                self._source = rewound.values(keyspace.database, back=False)
-                return True
-            self._past = PastScan(keyspace.database, self._start, self._end, self._at)
+            self._past = PastRange(keyspace, self._start, self._end, self._at, is_paged=True)
         if not self._past.advance(rows):
             return False
-        self._counted(len(self._past.rows))
-        self._source = values_of(keyspace.database, self._past.rows)
+        self._counted(self._past.count())
+        self._source = key_values(keyspace, self._request, self._past.stored(ALL_ROWS))
         self._past = None
         return True
 

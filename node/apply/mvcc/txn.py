@@ -6,16 +6,14 @@ on nothing can fail.
 """
 
 from collections.abc import Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.current import Entry
+from kvorum.node.apply.mvcc.current import Entry, entry_of
 from kvorum.node.apply.mvcc.keyspace import Change, Keyspace, interval
 from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, Headers, repeated, varint
 from kvorum.node.apply.mvcc.ranges import range_at_once
-from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
@@ -52,12 +50,13 @@ class Writing:
         self.main = keyspace.revision + 1
         self.sub = 0
         self.changes: list[Change] = []
-        # Each key's KeyValue before the transaction: what events of a key written twice show as previous (WE10).
+        # Each key's stored row before the transaction: what events of a key written twice show as previous (WE10).
         self._before: dict[bytes, bytes | None] = {}
 
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
         """Write a key; returns its entry before."""
-        kv, previous = self._keyspace.put(key, value, lease, self.main, self.sub)
+        previous = self._keyspace.current.get(key)
+        kv = self._keyspace.put(key, value, lease, self.main, self.sub, previous)
         self._changed(False, key, kv, previous)
         return previous
 
@@ -69,19 +68,12 @@ class Writing:
         if first == last:
             return 0, []
         keys: list[bytes] = current.index[first:last]
-        entries = self._entries(keys, CURRENT_END if end is None else CURRENT + end)
-        self.delete_entries(keys, entries)
-        return len(keys), [entry[0] for entry in entries] if prev_kv else []
-
-    def _entries(self, keys: list[bytes], stop: bytes) -> list[Entry]:
-        current = self._keyspace.current
         if len(keys) <= _LOOK_UPS:
-            found = [entry for key in keys if (entry := current.get(key)) is not None]
+            entries = [entry for key in keys if (entry := current.get(key)) is not None]
         else:
-            kvs = islice(self._keyspace.database.scan_values(CURRENT + keys[0], stop), len(keys))
-            found = [entry_of(kv) for kv in kvs]
-        assert len(found) == len(keys)
-        return found
+            entries = list(map(entry_of, current.scan(first, last)))
+        self.delete_entries(keys, entries)
+        return len(keys), list(current.load_all(entry[0] for entry in entries)) if prev_kv else []
 
     def delete_entries(self, keys: list[bytes], entries: list[Entry]) -> None:
         """Delete live keys, given with their entries."""
@@ -94,12 +86,6 @@ class Writing:
         self.sub += 1
         # From the first write on, reads of this transaction show its revision (T25).
         self._keyspace.revision = self.main
-
-
-def entry_of(kv: bytes) -> Entry:
-    """The entry of a live key's KeyValue."""
-    parsed = KeyValue.FromString(kv)
-    return kv, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
 
 def plan(keyspace: Keyspace, request: TxnRequest) -> Path:
@@ -165,25 +151,23 @@ def holds(keyspace: Keyspace, compare: Compare) -> bool:
     """Whether a compare holds now; over a range, for every key in it (T13 to T18)."""
     if not compare.range_end:
         entry = keyspace.current.get(compare.key)
-        return _entry_holds(compare, entry) if entry is not None else _absent_holds(compare)
+        return _entry_holds(keyspace, compare, entry) if entry is not None else _absent_holds(keyspace, compare)
     start, end = interval(compare.key, compare.range_end)
     first, last = keyspace.current.ranks(start, end)
     if first == last:
-        return _absent_holds(compare)
-    stop = CURRENT_END if end is None else CURRENT + end
-    kvs = keyspace.database.scan_values(CURRENT + keyspace.current.index[first], stop)
-    return all(_entry_holds(compare, entry_of(kv)) for kv in kvs)
+        return _absent_holds(keyspace, compare)
+    return all(_entry_holds(keyspace, compare, entry_of(stored)) for stored in keyspace.current.scan(first, last))
 
 
-def _absent_holds(compare: Compare) -> bool:
-    return compare.target != _VALUE and _entry_holds(compare, _ABSENT)
+def _absent_holds(keyspace: Keyspace, compare: Compare) -> bool:
+    return compare.target != _VALUE and _entry_holds(keyspace, compare, _ABSENT)
 
 
-def _entry_holds(compare: Compare, entry: Entry) -> bool:
+def _entry_holds(keyspace: Keyspace, compare: Compare, entry: Entry) -> bool:
     # A target of another union member reads as 0 or empty (T16); an unknown target compares as equal (T17).
     target = compare.target
     if target == _VALUE:
-        value = KeyValue.FromString(entry[0]).value
+        value = KeyValue.FromString(keyspace.current.load(entry[0])).value
         return _result_holds(compare.result, (value > compare.value) - (value < compare.value))
     if target == _MOD:
         difference = entry[2] - compare.mod_revision
@@ -210,15 +194,16 @@ def _result_holds(result: int, difference: int) -> bool:
     return True  # an unknown result (T17)
 
 
-def put_values(request: PutRequest, previous: Entry | None) -> tuple[bytes, int]:
+def put_values(keyspace: Keyspace, request: PutRequest) -> tuple[bytes, int]:
     """The value and the lease that a put writes, those it ignores taken from the key as it is (PU2 to PU4).
 
     A key that an earlier operation of the same transaction deleted has neither.
     """
+    previous = keyspace.current.get(request.key)
     value = request.value
     lease = request.lease
     if request.ignore_value:
-        value = b"" if previous is None else KeyValue.FromString(previous[0]).value
+        value = b"" if previous is None else KeyValue.FromString(keyspace.current.load(previous[0])).value
     if request.ignore_lease:
         lease = 0 if previous is None else previous[4]
     return value, lease
@@ -245,18 +230,18 @@ def execute(keyspace: Keyspace, path: Path, writing: Writing) -> bytes:
 def _put(keyspace: Keyspace, request: PutRequest, writing: Writing) -> bytes:
     key = request.key
     if request.ignore_value or request.ignore_lease:
-        value, lease = put_values(request, keyspace.current.get(key))
+        value, lease = put_values(keyspace, request)
     else:
         value, lease = request.value, request.lease
     previous = writing.put(key, value, lease)
-    return Headers.inner(writing.main) + prev_kv_field(request, previous)
+    return Headers.inner(writing.main) + prev_kv_field(keyspace, request, previous)
 
 
-def prev_kv_field(request: PutRequest, previous: Entry | None) -> bytes:
+def prev_kv_field(keyspace: Keyspace, request: PutRequest, previous: Entry | None) -> bytes:
     """Field 2 of a PutResponse: the key before, when asked for and there was one (PU7)."""
     if not request.prev_kv or previous is None:
         return b""
-    return b"\x12" + varint(len(previous[0])) + previous[0]
+    return repeated(b"\x12", [keyspace.current.load(previous[0])])
 
 
 def delete_body(writing: Writing, request: DeleteRangeRequest) -> bytes:

@@ -4,9 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.apply.ahead import entry_of
-from kvorum.node.apply.postponed import POSTPONED_S
-from kvorum.node.apply.process import RETRY_S
+from kvorum.node.apply.writes.pipeline import DEFER_S, RETRY_S
+from kvorum.node.apply.writes.speculative import entry_of
 from kvorum.node.links.frames import ANSWERS, HEADER_BYTES, KEPT, STATE_ASK, Frame, Kind, Process, pack, unpack
 from kvorum.pb.rpc_pb2 import CompactionRequest, PutRequest, RangeResponse
 from tests.node.apply.entries import batch, normal
@@ -44,7 +43,9 @@ def asked(apply: ApplyUnderTest) -> list[int]:
     return [KEPT.unpack_from(data, HEADER_BYTES)[0] for data in apply.links.take(Process.RAFT, Kind.KEPT_ASK)]
 
 
-def test_it_is_executed_at_once_and_stored_and_shown_when_the_log_has_it(apply: ApplyUnderTest) -> None:
+def test_it_is_executed_at_once_and_stored_and_shown_when_the_log_has_it(
+    apply: ApplyUnderTest, clock: MonotonicClock
+) -> None:
     before = stored(apply)
     entry = ahead(apply, b"a")
     apply.turn(entry)
@@ -55,6 +56,7 @@ def test_it_is_executed_at_once_and_stored_and_shown_when_the_log_has_it(apply: 
     apply.turn()
     assert (stored(apply), apply.answered()) == (before, [])
     apply.child.indexes.answered = index  # raft has passed the answers on
+    clock.now_s += DEFER_S
     apply.turn(reads(get(b"a")))
     assert stored(apply) == before + 1
     ((_, _, body),) = apply.answered()
@@ -73,7 +75,7 @@ def test_apply_answers_when_the_disk_was_faster(apply: ApplyUnderTest, clock: Mo
     apply.turn(second)
     assert [(sequence, code) for sequence, code, _ in apply.answered()] == [(2, 0)]
     assert stored(apply) == before
-    clock.now_s += POSTPONED_S
+    clock.now_s += DEFER_S
     apply.turn()
     assert (stored(apply), apply.answered(), asked(apply)) == (before + 2, [], [])
 
@@ -90,12 +92,11 @@ def test_apply_answers_once_though_raft_tells_it_to(apply: ApplyUnderTest) -> No
 
 def test_whoever_watches_hears_at_once_of_what_apply_answered(apply: ApplyUnderTest) -> None:
     apply.apply._feed.wants_events = True
-    before = stored(apply)
     entry = ahead(apply, b"a")
     apply.child.indexes.kept = entry_of(entry)
     apply.turn(entry)
     assert [(sequence, code) for sequence, code, _ in apply.answered()] == [(1, 0)]
-    assert stored(apply) == before + 1
+    assert apply.links.take(Process.WATCH, Kind.EVENTS)
 
 
 def test_when_raft_does_not_answer_apply_does(apply: ApplyUnderTest) -> None:
@@ -114,7 +115,7 @@ def test_what_comes_next_need_not_wait_for_the_store(apply: ApplyUnderTest, cloc
         apply.child.indexes.answered = index
         assert stored(apply) == before
     patience_s = apply.apply.patience_s()
-    assert 0 < patience_s <= POSTPONED_S
+    assert 0 < patience_s <= DEFER_S
     clock.now_s += patience_s
     apply.turn()
     assert stored(apply) == before + 3
@@ -181,6 +182,7 @@ def test_without_room_in_the_store_reads_show_what_clients_were_told(
     apply.child.indexes.answered = entry_of(entry)
     with monkeypatch.context() as patched:
         patched.setattr(apply.apply._store, "commit", full)
+        clock.now_s += DEFER_S
         apply.turn(reads(get(b"a")))
         ((_, _, body),) = apply.answered()
         assert RangeResponse.FromString(body).count == 1

@@ -9,9 +9,9 @@ from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.apply import reads as reads_module
 from kvorum.node.apply.auto_compaction import REVISION_INTERVAL_S
-from kvorum.node.apply.postponed import POSTPONED_S
 from kvorum.node.apply.process import PROGRESS_S, TICK_S
 from kvorum.node.apply.read_index import RETRY_S
+from kvorum.node.apply.writes.pipeline import DEFER_S
 from kvorum.node.links.frames import (
     APPLIED,
     FORWARD,
@@ -181,10 +181,10 @@ def test_progress_is_told_when_there_is_some_and_not_too_often(member: MemberUnd
     member.put(b"a")
     member.put(b"b", first=2)
     assert told() == []
-    member.clock.now_s += POSTPONED_S
+    member.clock.now_s += DEFER_S
     member.turn()
     assert told() == []
-    assert member.apply.patience_s() == pytest.approx(PROGRESS_S - POSTPONED_S)
+    assert member.apply.patience_s() == pytest.approx(PROGRESS_S - DEFER_S)
     member.clock.now_s += PROGRESS_S
     member.turn()
     assert told() == [3]

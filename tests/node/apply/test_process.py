@@ -10,12 +10,13 @@ from kvorum.lifeline import Lifeline
 from kvorum.node.apply import host, process, space
 from kvorum.node.apply.compactor import MOST_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.figures import ApplyFigures
-from kvorum.node.apply.flusher import FLUSH_REQUESTS, Flusher
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.own_requests import split_replies
 from kvorum.node.apply.progress import Progress
+from kvorum.node.apply.writes import pipeline
+from kvorum.node.apply.writes.flusher import FLUSH_REQUESTS, Flusher
 from kvorum.node.links.frames import (
     APPLIED,
     CHECKPOINT,
@@ -106,7 +107,13 @@ def test_nothing_is_served_before_the_first_entry_of_the_term_is_applied(apply: 
     assert apply.links.take(FRONT, Kind.SERVING)
 
 
-def test_a_reply_leaves_after_its_write_and_credit_is_returned(apply: ApplyUnderTest) -> None:
+@pytest.fixture
+def undeferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "DEFER_S", 0.0)
+
+
+@pytest.mark.usefixtures("undeferred")
+def test_the_commit_returns_credit(apply: ApplyUnderTest) -> None:
     apply.lead()
     apply.links.consumed.clear()
     entry = apply.entries(normal(batch(PutRequest(key=b"a", value=b"1"))))
@@ -116,23 +123,24 @@ def test_a_reply_leaves_after_its_write_and_credit_is_returned(apply: ApplyUnder
     assert apply.links.consumed == {(Process.RAFT, Kind.ENTRIES): entry.end - entry.start}
 
 
+@pytest.mark.usefixtures("undeferred")
 def test_invariant_11_a_full_disk_holds_writes_back_and_reads_go_on(
     apply: ApplyUnderTest, writes: FailingWrites, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apply.lead()
-    monkeypatch.setattr(process, "RETRY_S", 0.0)
+    monkeypatch.setattr(pipeline, "RETRY_S", 0.0)
     writes.error = Exception(FULL)
     apply.links.consumed.clear()
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))), reads(get(b"z")))
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"b"), first=2))))
-    assert [number for number, _, _ in apply.answered()] == [0], "only the read"
+    assert [number for number, _, _ in apply.answered()] == [1, 0], "the write that met the full disk, and the read"
     assert not apply.links.consumed, "without credit raft keeps what follows in its log"
     assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())], "once"
     assert apply.log.has("cannot write to the database, trying again")
     writes.error = None
     apply.turn()
     apply.turn()
-    assert [(number, code) for number, code, _ in apply.answered()] == [(1, 0), (2, 0)]
+    assert [(number, code) for number, code, _ in apply.answered()] == [(2, 0)]
     assert apply.apply._store.revision == 3
 
 
@@ -141,18 +149,21 @@ def alarm_of_this_member() -> bytes:
     return request.SerializeToString()
 
 
+@pytest.mark.usefixtures("undeferred")
 def test_a_failed_write_is_repeated_after_a_while_only(apply: ApplyUnderTest, writes: FailingWrites) -> None:
     apply.lead()
     writes.error = Exception(FULL)
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))), reads(get(b"z")))
     apply.answered()
     writes.error = None
-    apply.turn()
+    apply.turn(apply.entries(normal(batch(PutRequest(key=b"b"), first=2))))
     assert apply.answered() == []
+    assert apply.apply._writes.state is pipeline.DISK_FULL
     assert 0 < apply.apply.patience_s() <= process.TICK_S
 
 
 @pytest.mark.parametrize("error", [Exception("Corruption: block checksum mismatch"), OSError("other")])
+@pytest.mark.usefixtures("undeferred")
 def test_another_failure_of_the_database_ends_the_process(
     apply: ApplyUnderTest, writes: FailingWrites, error: Exception
 ) -> None:
@@ -234,7 +245,7 @@ def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch
 def test_a_long_backlog_is_worked_off_turn_by_turn(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant 9: reads are answered between two turns, and the process says that it lives."""
     apply.lead()
-    monkeypatch.setattr(process, "TURN_S", 0.0005)
+    monkeypatch.setattr(pipeline, "TURN_S", 0.0005)
     puts = [PutRequest(key=b"%d" % number) for number in range(5000)]
     apply.turn(apply.entries(normal(batch(*puts))), reads(get(b"0")))
     assert apply.apply._machine.busy
@@ -423,7 +434,7 @@ def test_C6_so_many_rows_are_followed_by_a_pause_in_all(tmp_path: Path, batch_li
     under_test.store.commit()
     slices, waited_s = under_test.run_to_end()
     rows = min(batch_limit, MOST_ROWS)
-    assert slices >= 2 * 600 // rows, "the store is hashed first, then compacted"
+    assert slices >= (600 + 300) // rows, "all versions are hashed, then half of them deleted"
     assert waited_s == pytest.approx(slices * 0.01 * rows / batch_limit, rel=0.2)
     assert under_test.store.store.compaction.finished_revision == 601
     under_test.close()
@@ -498,7 +509,7 @@ def test_C8_a_compaction_goes_on_after_a_start(apply: ApplyUnderTest, tmp_path: 
     puts = [PutRequest(key=b"%d" % (number % 10)) for number in range(300)]
     apply.turn(apply.entries(normal(batch(*puts))))
     apply.turn(apply.entries(normal(batch(CompactionRequest(revision=301, physical=True), first=301))))
-    while apply.apply._entries.any_left:  # on a slow machine the puts take more than a turn
+    while apply.apply._writes.has_entries:  # on a slow machine the puts take more than a turn
         apply.turn()
     assert apply.apply._compactor.due_at is not None
     apply.answered()
@@ -523,9 +534,10 @@ def test_C7_over_the_shell(apply: ApplyUnderTest) -> None:
     assert CompactionResponse.FromString(found[-1][2]).header.revision == 2
 
 
+@pytest.mark.usefixtures("undeferred")
 def test_the_index_that_is_durable_is_told_to_raft(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "TICK_S", 0.0)
-    monkeypatch.setattr("kvorum.node.apply.flusher.FLUSH_REQUESTS", 2)
+    monkeypatch.setattr("kvorum.node.apply.writes.flusher.FLUSH_REQUESTS", 2)
     apply.lead()
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))))
     frames: list[bytes] = []

@@ -1,21 +1,24 @@
-"""Data directories of earlier releases open as they are, whole."""
+"""Data directories of earlier releases open whole, and migrate to the current format."""
 
 import tarfile
 from contextlib import closing
 from pathlib import Path
+
+import pytest
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
     AlarmType,
+    AuthRoleListRequest,
     LeaseLeasesRequest,
     LeaseTimeToLiveRequest,
     MemberListRequest,
     PutRequest,
     RangeRequest,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 
@@ -28,10 +31,34 @@ HASH_OF_FORMAT_1 = (874968975, 73, 40)
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
 
 
-def test_format_1(tmp_path: Path) -> None:
-    with tarfile.open(FORMAT_1) as archive:
+def unpack(fixture: Path, directory: Path) -> None:
+    with tarfile.open(fixture) as archive:
         filtered = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # Python has them since 3.11.4
-        archive.extractall(tmp_path, **filtered)
+        archive.extractall(directory, **filtered)
+
+
+@pytest.mark.parametrize("number", [2, 3])
+def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
+    """Written by 4bacb9e and by 0.3.0 from the same requests; the last writes are only in the WAL."""
+    unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)
+    expected = {b"k%d" % n: b"%d" % (50 + n) * (n * 200) for n in range(10)}
+    with closing(Server(Kind.KVORUM, tmp_path)) as member:
+        for _ in range(2):
+            member.start()
+            assert hash_kv(member.address) == (1977286950, 57, 25)
+            with Api(member.address) as api:
+                assert {kv.key: kv.value for kv in api(EVERYTHING).kvs} == expected
+                assert api(RangeRequest(key=b"k9", revision=31)).kvs[0].value == b"29" * 1800
+                assert list(api(LeaseTimeToLiveRequest(ID=0x1234, keys=True)).keys) == [b"k7"]
+                assert list(api(AuthRoleListRequest()).roles) == ["reader"]
+            if number < 3:
+                wait_until(lambda: member.logged("migrated the store"), "the migration", 30)
+            member.stop()
+        assert list(member.data_dir.glob("member/db/*.blob"))
+
+
+def test_format_1(tmp_path: Path) -> None:
+    unpack(FORMAT_1, tmp_path)
     expected = {b"k%d" % number: b"%d" % (40 + number) for number in (0, *range(2, 10))}
     expected |= {b"leased": b"1", **{b"later%d" % number: b"%d" % number for number in range(10)}}
     alarm = AlarmMember(memberID=7, alarm=AlarmType.NOSPACE)
@@ -49,7 +76,7 @@ def test_format_1(tmp_path: Path) -> None:
                 assert [founder.ID for founder in api(MemberListRequest()).members] == [0x9F13AC6B34B629C1]
             member.stop()
         database = Database(str(member.data_dir / "member" / "db"))
-        assert database.format == 1  # so the earlier release can take it back
+        assert database.format == 3
         database.close()
         member.start()
         with Api(member.address) as api:

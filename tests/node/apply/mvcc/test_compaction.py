@@ -395,10 +395,10 @@ def test_history_of_ranges(store: StoreUnderTest) -> None:
     assert revisions(store, 6, max_rows=2, ranges=ranges) == ([], 7)
 
 
-def test_history_ends_at_the_last_commit(store: StoreUnderTest) -> None:
-    """Invariant 6: no event before its write is readable after a crash."""
+def test_history_includes_uncommitted_writes(store: StoreUnderTest) -> None:
+    """Invariant 6: the WAL holds them, and watch may have been told of a gap up to them."""
     store.put(b"pending")
-    assert revisions(store, 9) == ([9], 9)
+    assert revisions(store, 9) == ([9, 10], 10)
     store.commit()
     assert revisions(store, 9) == ([9, 10], 10)
 

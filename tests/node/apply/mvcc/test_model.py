@@ -12,7 +12,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from kvorum import errors
 from kvorum.errors import ApiError, Status
-from kvorum.node.apply.mvcc import past
+from kvorum.node.apply.mvcc import compaction, deltas, engine, migration, past
+from kvorum.node.guarded_txn import guarded_put
 from kvorum.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -26,6 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from tests.node.apply.mvcc.model import LEASES, Model
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest
+from tests.node.test_guarded_txn import guarded
 
 KEYS = st.sampled_from([b"a", b"a\0", b"a\0\xff", b"b", b"ba", b"c", b"\xff"])
 ENDS = st.sampled_from([b"", b"\0", b"b", b"bb", b"z", b"a", b"\xff\xff"])
@@ -91,16 +93,42 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize(
         cache_bytes=st.sampled_from([0, 2000, 1 << 20]),
         back_rows=st.sampled_from([0, 3, past.BACK_ROWS]),
-        back_keys=st.sampled_from([1, past.BACK_KEYS]),
+        delta_bytes=st.sampled_from([100, deltas.MAX_BYTES]),
+        scan_factor=st.sampled_from([0, 1, compaction.SCAN_FACTOR]),
+        is_migrated=st.booleans(),
     )
-    def open(self, cache_bytes: int, back_rows: int, back_keys: int) -> None:
+    def open(self, cache_bytes: int, back_rows: int, delta_bytes: int, scan_factor: int, is_migrated: bool) -> None:
         self.limits = pytest.MonkeyPatch()
         self.limits.setattr(past, "BACK_ROWS", back_rows)
-        self.limits.setattr(past, "BACK_KEYS", back_keys)
+        self.limits.setattr(deltas, "MAX_BYTES", delta_bytes)
+        self.limits.setattr(compaction, "SCAN_FACTOR", scan_factor)
+        self.limits.setattr(engine, "LARGE_BYTES", 11)
+        self.limits.setattr(migration, "SLICE_BYTES", 1)
         self.directory = Path(tempfile.mkdtemp(prefix="kvorum-mvcc-"))
         self.store = StoreUnderTest(self.directory / "db", cache_bytes=cache_bytes)
         self.model = Model()
         self.committed = Model()
+        if is_migrated:
+            self.migrate()
+            self.commit()
+
+    @rule()
+    def migrate(self) -> None:
+        store = self.store.store
+        if store.database.format < 3:
+            store.migration.begin(has_keys=True)
+        elif store.migration.has_rows:
+            store.migration.step()
+
+    @rule(put=PUTS, is_current=st.booleans())
+    def guarded_put(self, put: PutRequest, is_current: bool) -> None:
+        live = self.model.live().get(put.key)
+        request = guarded(put.key, live.mod_revision if live and is_current else 0, put.value + b"v", abs(put.lease))
+        reply = self.store.store.guarded_put(guarded_put(request.SerializeToString()))
+        if reply is None:
+            self.txn(request)
+        else:
+            assert TxnResponse.FromString(reply) == self.model.txn(request)
 
     def teardown(self) -> None:
         if hasattr(self, "store"):
@@ -198,7 +226,7 @@ class StoreMachine(RuleBasedStateMachine):
         def ours() -> Any:
             events = []
             position = start
-            while position <= self.committed.revision:
+            while position <= self.model.revision:
                 slice_events, done = self.store.store.history(
                     position, max_rows=max_rows, max_bytes=1 << 20, want_prev=True
                 )
@@ -206,9 +234,9 @@ class StoreMachine(RuleBasedStateMachine):
                 position = done + 1
             return events
 
-        if start > self.committed.revision:
+        if start > self.model.revision:
             return
-        assert outcome(ours) == outcome(self.model.history, start, self.committed.revision)
+        assert outcome(ours) == outcome(self.model.history, start, self.model.revision)
 
     @rule(revision=REVISIONS, slice_rows=st.sampled_from([1, 1000]))
     def hash_kv(self, revision: int, slice_rows: int) -> None:

@@ -1,9 +1,8 @@
-"""What comes one at a time is answered when it is executed; the store has it a moment later."""
+"""A write is acknowledged when it is executed; the store has it a moment later."""
 
 from pathlib import Path
 
-from kvorum.node.apply.postponed import POSTPONED_S
-from kvorum.node.apply.process import LONE_BYTES
+from kvorum.node.apply.writes.pipeline import DEFER_BYTES, DEFER_S
 from kvorum.node.links.frames import Kind, Process
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeResponse
 from tests.node.apply.entries import batch, normal
@@ -32,29 +31,29 @@ def test_it_is_answered_first_and_stored_with_what_comes_meanwhile(
     assert lacks(apply) == 0
 
 
-def test_a_read_shows_it_and_has_it_stored(apply: ApplyUnderTest) -> None:
+def test_a_read_shows_it_before_the_commit(apply: ApplyUnderTest) -> None:
     put(apply, 1)
     apply.answered()
     apply.turn(reads(get(b"1")))
     ((_, _, body),) = apply.answered()
-    assert (RangeResponse.FromString(body).count, lacks(apply)) == (1, 0)
+    assert (RangeResponse.FromString(body).count, lacks(apply)) == (1, 1)
 
 
 def test_whoever_watches_hears_of_it_at_once(apply: ApplyUnderTest) -> None:
     apply.apply._feed.wants_events = True
     put(apply, 1)
-    assert (lacks(apply), len(apply.links.take(Process.WATCH, Kind.EVENTS))) == (0, 1)
+    assert (lacks(apply), len(apply.links.take(Process.WATCH, Kind.EVENTS))) == (1, 1)
 
 
 def test_what_is_large_is_stored_at_once(apply: ApplyUnderTest) -> None:
-    put(apply, 1, bytes(LONE_BYTES))
+    put(apply, 1, bytes(DEFER_BYTES))
     assert lacks(apply) == 0
 
 
 def test_it_does_not_wait_for_ever_for_a_quiet_moment(apply: ApplyUnderTest, clock: MonotonicClock) -> None:
     for number in range(1, 12):
         put(apply, number)
-        clock.now_s += POSTPONED_S / 5
+        clock.now_s += DEFER_S / 5
     assert lacks(apply) < 6
 
 

@@ -1,0 +1,71 @@
+"""Finds the corrupt blob file: RocksDB reports that a blob is corrupt, but not in which file."""
+
+import os
+import struct
+import threading
+from collections.abc import Generator, Iterable
+from pathlib import Path
+from typing import Final
+
+import google_crc32c
+
+# RocksDB's blob file: a header, records, a footer. Ours have version 1, and neither compression nor expiry.
+_MAGIC: Final = struct.pack("<I", 2395959)
+_HEADER: Final = _MAGIC + b"\x01".ljust(26, b"\0")
+_RECORD: Final = struct.Struct("<QQ8xII")  # sizes of key and value; checksums of the fields before, and of both
+_FOOTER_BYTES: Final = 32
+
+
+class BlobCheck:
+    """One pass over the files, in slices, up to the first corrupt one."""
+
+    def __init__(self, files: Iterable[Path]) -> None:
+        self.corrupt: Path | None = None
+        self._lock = threading.Lock()  # a defragmentation reports errors from its own thread
+        self._steps = self._check(files)
+
+    def advance(self, size_bytes: float) -> None:
+        """Reads about so much more."""
+        with self._lock:
+            for read_bytes in self._steps:
+                size_bytes -= read_bytes
+                if size_bytes <= 0:
+                    return
+
+    def _check(self, files: Iterable[Path]) -> Generator[int, None, None]:
+        for path in files:
+            try:
+                is_intact = yield from _is_intact(path)
+            except FileNotFoundError:  # rewritten meanwhile
+                continue
+            except (OSError, struct.error):
+                is_intact = False
+            if not is_intact:
+                self.corrupt = path
+                return
+
+
+def _is_intact(path: Path) -> Generator[int, None, bool]:
+    with path.open("rb") as file:
+        left = os.fstat(file.fileno()).st_size - len(_HEADER) - _FOOTER_BYTES
+        if file.read(len(_HEADER)) != _HEADER:
+            return False
+        while left > 0:
+            head = file.read(_RECORD.size)
+            key_bytes, value_bytes, head_sum, blob_sum = _RECORD.unpack(head)
+            left -= len(head) + key_bytes + value_bytes
+            if (
+                left < 0
+                or head_sum != _checksum(head[:-8])
+                or blob_sum != _checksum(file.read(key_bytes + value_bytes))
+            ):
+                return False
+            yield value_bytes
+        footer = file.read()
+        return footer.startswith(_MAGIC) and int.from_bytes(footer[-4:], "little") == _checksum(footer[:-4])
+
+
+def _checksum(data: bytes) -> int:
+    """RocksDB's masked CRC-32C."""
+    crc: int = google_crc32c.value(data)
+    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF

@@ -1,0 +1,116 @@
+"""Which keys of a range have changed since a past revision.
+
+All pages of a list read the revision of its first page. Their delta is retained between them, so that each page reads
+only the history written since the page before.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from sortedcontainers import SortedList
+
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.rows import HISTORY_END, TOMBSTONE_ROW_BYTES, history_from
+from kvorum.pb.mvcc_pb2 import KeyValue
+
+MAX_DELTAS: Final = 64
+MAX_BYTES: Final = 64 << 20
+"""Of all retained deltas together; the least recently used are dropped."""
+
+IDLE_S: Final = 30.0
+
+_KEY_OVERHEAD_BYTES: Final = 60
+_SLICE_BYTES: Final = 512 << 10
+
+
+class Delta:
+    """The changes in [start, end) after revision `at`, as far as `advance` has read history."""
+
+    def __init__(self, database: Database, start: bytes, end: bytes | None, at: int) -> None:
+        self._database = database
+        self.start = start
+        self._end = end
+        self.position = history_from(at + 1)
+        """The next history row is not below it."""
+        self.rows_read = 0
+        self.size_bytes = 0
+        self.idle_since: float | None = None
+        self._changed = SortedList()
+        # A key is listed once for each time.
+        self._created = SortedList()
+        self._deleted = SortedList()
+
+    def advance(self, rows: int) -> bool:
+        """Reads up to so many rows of history; True when it has reached the current revision."""
+        start, end = self.start, self._end
+        slice_bytes = 0
+        for row, kv in self._database.scan(self.position, HISTORY_END):
+            if rows <= 0 or slice_bytes > _SLICE_BYTES:
+                return False
+            rows -= 1
+            slice_bytes += len(kv)
+            self.rows_read += 1
+            self.position = row + b"\0"
+            parsed = KeyValue.FromString(kv)
+            key = parsed.key
+            if key >= start and (end is None or key < end):
+                if key not in self._changed:
+                    self._add(self._changed, key)
+                if len(row) == TOMBSTONE_ROW_BYTES:
+                    self._add(self._deleted, key)
+                elif parsed.version == 1:
+                    self._add(self._created, key)
+        return True
+
+    def _add(self, keys: SortedList, key: bytes) -> None:
+        keys.add(key)
+        self.size_bytes += len(key) + _KEY_OVERHEAD_BYTES
+
+    def growth(self, start: bytes) -> int:
+        """How many more keys from `start` on are live now than then."""
+        created: int = len(self._created) - self._created.bisect_left(start)
+        deleted: int = len(self._deleted) - self._deleted.bisect_left(start)
+        return created - deleted
+
+    def is_empty(self, start: bytes) -> bool:
+        """Whether no key from `start` on has changed."""
+        return not self._changed or self._changed[-1] < start
+
+    def changed(self, start: bytes, *, back: bool) -> Iterator[bytes]:
+        """The changed keys from `start` on, in order. Keys that `advance` adds meanwhile may be among them."""
+        keys = self._changed.irange(start, reverse=back)
+        while chunk := list(islice(keys, 64)):
+            yield from chunk
+            if back:
+                keys = self._changed.irange(start, chunk[-1], (True, False), reverse=True)
+            else:
+                keys = self._changed.irange(chunk[-1] + b"\0")
+
+
+class Deltas:
+    """The deltas of recent reads."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._retained: dict[tuple[int, bytes | None], Delta] = {}
+
+    def get(self, start: bytes, end: bytes | None, at: int) -> Delta:
+        """A delta that covers the range: a retained one if possible."""
+        retained = self._retained
+        delta = retained.pop((at, end), None)
+        if delta is None or start < delta.start:
+            delta = Delta(self._database, start, end, at)
+        delta.idle_since = None
+        retained[at, end] = delta
+        while len(retained) > MAX_DELTAS or sum(one.size_bytes for one in retained.values()) > MAX_BYTES:
+            del retained[next(iter(retained))]
+        return delta
+
+    def expire(self, now: float) -> None:
+        """Drops those that no read has used for a while. Call it regularly."""
+        for name, delta in list(self._retained.items()):
+            if delta.idle_since is None:
+                delta.idle_since = now
+            elif now - delta.idle_since >= IDLE_S:
+                del self._retained[name]

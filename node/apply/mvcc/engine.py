@@ -1,0 +1,80 @@
+"""How RocksDB is configured and opened, and which files it has."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
+
+from kvorum.node.apply.mvcc.errors import ReadFailed
+
+MIB: Final = 1 << 20
+
+BLOCK_CACHE_BYTES: Final = 32 * MIB
+
+LARGE_BYTES: Final = 1024
+"""From format 3 on, a KeyValue of this size goes to a blob file, which RocksDB's compactions do not rewrite."""
+
+BLOB_FILE_BYTES: Final = 32 * MIB
+
+
+def _options(*, create: bool) -> Options:
+    """RocksDB's settings. With a million keys of 256 bytes they make 700 MiB of files and 220 MiB resident after all
+    were written; a fresh process opens the store in 0.6 s and holds 65 MiB, most of it the index of keys."""
+    options = Options(raw_mode=True)
+    options.create_if_missing(create)
+    table = BlockBasedOptions()
+    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
+    table.set_block_size(8 * 1024)
+    table.set_bloom_filter(10, False)
+    table.set_format_version(5)
+    options.set_block_based_table_factory(table)
+    # Two memtables of 32 MiB: smaller ones stall writers more often, larger ones cost their size in memory.
+    options.set_write_buffer_size(32 * MIB)
+    options.set_max_write_buffer_number(2)
+    # Values are stored as they go out, and read at random: decompressing a block costs more than the read it saves.
+    options.set_compression_type(DBCompressionType.none())
+    options.set_level_compaction_dynamic_level_bytes(True)
+    options.set_max_background_jobs(2)
+    options.set_min_blob_size(LARGE_BYTES)
+    options.set_blob_file_size(BLOB_FILE_BYTES)
+    options.set_max_open_files(800)
+    options.set_keep_log_file_num(2)
+    options.set_max_log_file_size(4 * MIB)
+    options.set_max_manifest_file_size(4 * MIB)
+    options.set_stats_dump_period_sec(0)
+    return options
+
+
+def exists(path: str) -> bool:
+    """Whether there is a database at `path`. Raises ReadFailed for data files without `CURRENT`: RocksDB would create
+    an empty database there and delete them."""
+    directory = Path(path)
+    if (directory / "CURRENT").exists():
+        return True
+    # RocksDB creates its first .log file after CURRENT, so an interrupted creation leaves none.
+    if directory.exists() and any(file.suffix in (".sst", ".blob", ".log") for file in directory.iterdir()):
+        raise ReadFailed(f"Corruption: {directory / 'CURRENT'} is missing")
+    return False
+
+
+def link_files(path: str, links: str) -> None:
+    """Fills the directory `links` with symbolic links to RocksDB's files at `path`. Raises OSError."""
+    for file in Path(path).iterdir():
+        if file.suffix != ".json":
+            Path(links, file.name).symlink_to(file.absolute())
+
+
+def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
+    """`blobs` only affects the files that are written: existing blob files are read either way."""
+    options = _options(create=not exists(path))
+    options.set_enable_blob_files(blobs)
+    access = AccessType.read_only() if read_only else AccessType.read_write()
+    # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
+    return Rdict(path, options, column_families={"default": options}, access_type=access)
+
+
+def listed_blob_files(db: Rdict) -> set[str]:
+    """The blob files in the MANIFEST, which `live_files` omits."""
+    description = db.property_value("rocksdb.sstables") or ""
+    return {f"{int(number):06}.blob" for number in re.findall(r"^blob_file_number: (\d+)", description, re.MULTILINE)}

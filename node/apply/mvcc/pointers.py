@@ -1,0 +1,60 @@
+"""Large values are stored once, in history; from format 3 on the row of such a live key only points there.
+
+A row of the current table, called *stored* here, is a KeyValue or a pointer. A pointer is an unknown protobuf field
+with the history row and the size of its KeyValue, followed by the KeyValue without its value. So it parses as a
+KeyValue, and compares, updates and `keys_only` reads never load the value.
+"""
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Final
+
+from kvorum.node.apply.mvcc.database import View
+from kvorum.node.apply.mvcc.rows import MARK_BYTES
+
+POINTER: Final = 0x7A
+"""The first byte of a pointer: field 15, length-delimited. That of a KeyValue is 0x0A."""
+
+_HEAD: Final = Struct(f">BB{1 + MARK_BYTES}sI")
+_HEAD_BYTES: Final = _HEAD.size
+
+HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
+"""Of a pointer."""
+
+_BATCH_BYTES: Final = 128 << 10
+
+
+def pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
+    """A pointer to the KeyValue of this size in that row."""
+    return _HEAD.pack(POINTER, _HEAD_BYTES - 2, history_row, kv_bytes) + without_value
+
+
+def size_of(stored: bytes) -> int:
+    """The size of the KeyValue."""
+    return _HEAD.unpack_from(stored)[3] if stored[0] == POINTER else len(stored)
+
+
+def metadata(stored: bytes) -> bytes:
+    """The KeyValue, which lacks its value if that is large."""
+    return stored[_HEAD_BYTES:] if stored[0] == POINTER else stored
+
+
+def load_all(rows: Iterator[bytes], view: View) -> Iterator[bytes]:
+    """The KeyValues of stored rows. From a pointer on it reads ahead, since one lookup of many rows is cheaper."""
+    unpack = _HEAD.unpack_from
+    for stored in rows:
+        if stored[0] != POINTER:
+            yield stored
+            continue
+        _, _, row, batch_bytes = unpack(stored)
+        batch, wanted = [stored], [row]
+        while batch_bytes < _BATCH_BYTES and (stored := next(rows, b"")):
+            batch.append(stored)
+            if stored[0] == POINTER:
+                _, _, row, kv_bytes = unpack(stored)
+                wanted.append(row)
+                batch_bytes += kv_bytes
+            else:
+                batch_bytes += len(stored)
+        kvs = iter(view.get_many(wanted))
+        yield from kvs if len(wanted) == len(batch) else [next(kvs) if one[0] == POINTER else one for one in batch]

@@ -1,0 +1,1 @@
+"""The path of log entries into the store."""

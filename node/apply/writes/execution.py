@@ -1,0 +1,64 @@
+"""Log entries on their way through the machine: executed for a while at a time, and kept until the store has them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from kvorum.node.apply.machine import Machine
+from kvorum.node.apply.times import Times
+from kvorum.node.links.frames import Frame
+
+
+class Execution:
+    """Of frames of entries, in the order in which they are added."""
+
+    def __init__(self, machine: Machine, times: Times, now: Callable[[], float]) -> None:
+        self._machine = machine
+        self._times = times
+        self._now = now
+        self._waiting: deque[Frame] = deque()
+        self._loaded: Frame | None = None
+        self._executed: dict[int, int] = {}
+        self.executed_bytes = 0
+        """Of the frames executed since `take_executed`."""
+
+    def add(self, frame: Frame) -> None:
+        """The next entries."""
+        self._waiting.append(frame)
+
+    @property
+    def any_left(self) -> bool:
+        """Whether something is left to be executed."""
+        return bool(self._waiting) or self._loaded is not None
+
+    def run(self, now: float, until: float, respond: Callable[[], bool]) -> bool:
+        """Executes until that time, and at least one slice. Returns the result of `respond`, which is called once,
+        before the metrics of the last slice are updated."""
+        machine = self._machine
+        waiting = self._waiting
+        while True:
+            requests = machine.requests
+            frame = self._loaded
+            if frame is None:
+                frame = self._loaded = waiting.popleft()
+                machine.load(frame.data)
+            is_done = machine.step()
+            before, now = now, self._now()
+            is_last = now >= until or (is_done and not waiting)
+            result = is_last and respond()
+            if is_done:
+                self._loaded = None
+                size_bytes = frame.end - frame.start
+                self.executed_bytes += size_bytes
+                self._executed[frame.kind] = self._executed.get(frame.kind, 0) + size_bytes
+            self._times.executed(now - before, machine.requests - requests, machine.failed)
+            machine.failed.clear()
+            if is_last:
+                return result
+
+    def take_executed(self) -> dict[int, int]:
+        """The bytes of the frames executed since the last call, by kind."""
+        executed, self._executed = self._executed, {}
+        self.executed_bytes = 0
+        return executed

@@ -1,0 +1,224 @@
+"""The write pipeline: execute entries in memory, respond, and commit to the store later.
+
+The WAL makes a write durable and reads see the uncommitted batch, so no client waits for the commit. One commit for
+many entries is much cheaper than one for each.
+
+    IDLE or COMMIT_DEFERRED       -- execute ------->  COMMIT_DEFERRED
+    IDLE or COMMIT_DEFERRED       -- speculate ----->  AWAITING_WAL_SYNC  -- resume -->  COMMIT_DEFERRED
+    COMMIT_DEFERRED or DISK_FULL  -- commit -------->  IDLE
+    COMMIT_DEFERRED or DISK_FULL  -- commit fails -->  DISK_FULL
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+from kvorum.node.apply.host import Host
+from kvorum.node.apply.machine import Machine, Replies
+from kvorum.node.apply.mvcc.errors import is_database_error
+from kvorum.node.apply.times import Times
+from kvorum.node.apply.writes.execution import Execution
+from kvorum.node.apply.writes.speculative import Speculation, entry_of, reports_on
+from kvorum.node.links.frames import ANSWERS, KEPT, Frame, Kind, Process
+from kvorum.node.links.link import Streams
+from kvorum.node.links.link_zmq import Arrivals
+from kvorum.node.links.shared_indexes import SharedIndexes
+
+TURN_S: Final = 0.004
+"""Entries are executed for this long before other work gets a turn."""
+
+DEFER_S: Final = 0.05
+DEFER_BYTES: Final = 256 << 10
+DEFER_ROWS: Final = 400
+"""The commit is due after this time, or so many logged bytes or rows: it should take about a millisecond."""
+
+RETRY_S: Final = 1.0
+"""A failed commit is retried after this."""
+
+_ENTRIES: Final = int(Kind.ENTRIES)
+
+
+class State(Enum):
+    """Where the executed entries are."""
+
+    IDLE = auto()
+    """All are in the store."""
+    COMMIT_DEFERRED = auto()
+    """Some are only in the WAL and in memory."""
+    AWAITING_WAL_SYNC = auto()
+    """The last one may not be in the WAL yet: nothing may be read, sent or committed."""
+    DISK_FULL = auto()
+    """The store rejects writes, for this or another reason. Reads continue; nothing more is executed."""
+
+
+IDLE: Final = State.IDLE
+COMMIT_DEFERRED: Final = State.COMMIT_DEFERRED
+AWAITING_WAL_SYNC: Final = State.AWAITING_WAL_SYNC
+DISK_FULL: Final = State.DISK_FULL
+
+
+class WritePipeline:
+    """Takes raft's frames of entries, and is the only one to clear `Machine.replies`."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        times: Times,
+        links: Streams,
+        indexes: SharedIndexes,
+        host: Host,
+        *,
+        respond: Callable[[Replies], None],
+        others_wait: Callable[[], bool],
+        on_commit: Callable[[int, float], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        """`others_wait` tells whether more than its client waits for the executed entry. `on_commit` gets the logged
+        bytes and the duration of a commit; `on_error` the database's error, which it may raise."""
+        self.state = IDLE
+        self.commit_at = inf
+        """When `commit` is due."""
+        self.has_entries = False
+        """Whether entries wait for `execute`."""
+        self._machine = machine
+        self._database = machine.store.database
+        self._links = links
+        self._now = host.now
+        self._working = host.working
+        self._respond = respond
+        self._others_wait = others_wait
+        self._on_commit = on_commit
+        self._on_error = on_error
+        self._entries = Execution(machine, times, host.now)
+        self._speculation = Speculation(indexes, self._query_sync)
+        self._unsynced: Frame | None = None  # an entry that is executed once the WAL holds it
+
+    @property
+    def due_at(self) -> float:
+        """When the pipeline has work even if nothing arrives."""
+        if self.state is AWAITING_WAL_SYNC:
+            return inf if self._speculation.has_queried else self.commit_at
+        return 0.0 if self.has_entries and self.state is not DISK_FULL else self.commit_at
+
+    def on_frame(self, frame: Frame) -> None:
+        """Queues entries, or takes raft's report of a sync. Later entries imply that earlier ones are synced."""
+        kind = frame.kind
+        unsynced = self._unsynced
+        if unsynced is not None and (
+            kind in (Kind.ENTRIES, Kind.AHEAD) or (kind == Kind.KEPT and reports_on(frame, entry_of(unsynced)))
+        ):
+            self._unsynced = None
+            self._entries.add(unsynced)
+            self.has_entries = True
+        if kind == _ENTRIES:
+            self._entries.add(frame)
+            self.has_entries = True
+        elif kind == Kind.AHEAD:
+            self._unsynced = frame
+            self._query_sync(entry_of(frame))
+        else:
+            assert kind in (Kind.KEPT, Kind.ANSWERED), f"apply got a frame of kind {kind}"
+
+    def execute(self, now: float) -> None:
+        """Executes queued entries for one turn, and responds."""
+        if self.state is not DISK_FULL:
+            self._run(now, self._send_replies)
+
+    def speculate(self, frame: Frame, now: float) -> bool:
+        """Executes the entry of an AHEAD frame before it is synced. False: not now; pass it to `on_frame`."""
+        if self.has_entries or now >= self.commit_at or self._unsynced is not None or self.state is DISK_FULL:
+            return False
+        self._entries.add(frame)
+        lent = self._run(now, self._send_or_lend_replies)
+        index = entry_of(frame)
+        if self._speculation.is_answered(index):
+            self._machine.replies = {}
+        else:
+            self.state = AWAITING_WAL_SYNC
+            self._speculation.begin(index, lent=lent)
+        return True
+
+    def resume(self, arrivals: Arrivals, now: float) -> Arrivals | None:
+        """In AWAITING_WAL_SYNC: None while the state lasts, then everything that has arrived during it."""
+        held = self._speculation.wait(arrivals, is_commit_due=now >= self.commit_at)
+        if held is not None:
+            self.state = COMMIT_DEFERRED
+            if self._speculation.raft_responded:
+                self._machine.replies = {}
+            else:
+                self._send_replies()
+        return held
+
+    def commit(self, now: float) -> None:
+        """Writes what was executed to the store, unless a retry is not due yet, and returns raft its credit."""
+        assert self.state is not AWAITING_WAL_SYNC, "the store must not get ahead of the WAL"
+        if self.state is IDLE or (self.state is DISK_FULL and now < self.commit_at):
+            return
+        began = self._now()
+        if self._write():
+            took_s = self._now() - began
+            executed = self._entries.take_executed()
+            for kind, size_bytes in executed.items():
+                self._links.consume(Process.RAFT, kind, size_bytes)
+            self._on_commit(sum(executed.values()), took_s)
+
+    def close(self) -> None:
+        """Commits, unless the WAL may lack an executed entry."""
+        if self.state is not IDLE and (self.state is not AWAITING_WAL_SYNC or self._speculation.is_synced):
+            self._write()
+
+    def _run(self, now: float, respond: Callable[[], bool]) -> bool:
+        entries = self._entries
+        with self._working:
+            lent = entries.run(now, now + TURN_S, respond)
+        self.has_entries = entries.any_left
+        if self.state is IDLE:
+            self.state = COMMIT_DEFERRED
+            self.commit_at = now + DEFER_S
+        if self.has_entries or entries.executed_bytes >= DEFER_BYTES or len(self._database.pending) >= DEFER_ROWS:
+            self.commit_at = now
+        return lent
+
+    def _write(self) -> bool:
+        try:
+            with self._working:
+                self._machine.store.commit(self._machine.cursor)
+        except Exception as error:
+            if not is_database_error(error):
+                raise
+            self.state = DISK_FULL
+            self.commit_at = self._now() + RETRY_S
+            self._on_error(error)
+            return False
+        self.state = IDLE
+        self.commit_at = inf
+        return True
+
+    def _send_replies(self) -> bool:
+        replies = self._machine.replies
+        if replies:
+            self._machine.replies = {}
+            self._respond(replies)
+        return False
+
+    def _send_or_lend_replies(self) -> bool:
+        """Returns whether raft got the responses; it takes only those of a whole entry for one front."""
+        machine = self._machine
+        if machine.busy:
+            return False
+        if self._speculation.take_answers(machine.applied_index):
+            return self._send_replies()
+        if len(machine.replies) != 1:
+            return False
+        ((front, replies),) = machine.replies.items()
+        if front < Process.FRONT:
+            return False
+        answers = ANSWERS.pack(machine.applied_index, front, self._others_wait()) + b"".join(replies)
+        self._links.send(Process.RAFT, Kind.ANSWERS, answers)
+        return True
+
+    def _query_sync(self, index: int) -> None:
+        self._links.send(Process.RAFT, Kind.KEPT_ASK, KEPT.pack(index))

@@ -1,0 +1,257 @@
+"""Format 3: pointers, blob files, the migration, and costs that must not grow with the store."""
+
+import shutil
+import threading
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from kvorum.node.apply.maintenance import reclaimer
+from kvorum.node.apply.mvcc import compaction, deltas, migration, past
+from kvorum.node.apply.mvcc import store as store_module
+from kvorum.node.apply.mvcc.database import BlobUsage
+from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.mvcc.pointers import POINTER
+from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
+from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
+from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
+
+SIZE = 3000
+ALL = (b"\0", b"\0")
+
+
+@pytest.fixture
+def store(tmp_path):
+    opened = StoreUnderTest(tmp_path / "db")
+    yield opened
+    opened.store.close()
+
+
+@pytest.fixture
+def migrated(store):
+    store.store.migration.begin(has_keys=False)
+    store.commit()
+    return store
+
+
+def fill(store, numbers, size=SIZE):
+    for number in numbers:
+        store.put(b"%04d" % number, Random(store.revision).randbytes(size), lease=number % 2)
+    store.commit()
+
+
+def reclaim(store, free_bytes=1 << 40):
+    """Runs a Reclaimer until it has nothing to do; returns its logger."""
+
+    def run_aside(_name, work):
+        work()
+        return Mock(is_alive=lambda: False)
+
+    host, logger = Mock(run_aside=run_aside, free_bytes=lambda: free_bytes), Mock()
+    running = reclaimer.Reclaimer(store.store, host, logger)
+    for now in range(50):
+        host.now = lambda now=now: now
+        running.tick(now)
+        running.run()
+    assert not logger.error.called
+    return logger
+
+
+def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
+    fill(store, range(200))
+    store.database.defragment()
+    assert store.database.size_bytes > 2 * 200 * SIZE and not list(store.path.glob("*.blob"))
+    in_use = store.store.keyspace.history_bytes
+    store.store.migration.begin(has_keys=True)
+    store.commit()
+    reclaim(store)
+    assert not store.store.migration.in_progress
+    assert 200 * SIZE < store.database.blob_usage.size_bytes < store.database.size_bytes < 1.1 * 200 * SIZE
+    store.reopen()
+    assert (store.database.format, store.store.keyspace.history_bytes) == (3, in_use)
+    assert store.database.unlisted_files() == []
+
+
+def test_the_migration_resumes_after_a_crash_at_every_step(store, tmp_path, monkeypatch):
+    """A copy of the open database is what a kill leaves, both before and after the step is flushed."""
+    monkeypatch.setattr(migration, "SLICE_BYTES", 3 * SIZE)
+    fill(store, [*range(12), 3, 4])
+    fill(store, [5], 10)
+    store.delete(b"0007")
+    store.commit()
+    store.database.flush()
+    expected = store.get(*ALL), store.get(*ALL, revision=13), store.hash_kv()
+
+    def crash():
+        copy = StoreUnderTest(shutil.copytree(store.path, tmp_path / "copy"))
+        assert (copy.get(*ALL), copy.get(*ALL, revision=13), copy.hash_kv()) == expected
+        if copy.database.format < 3:  # the WAL replays the entry
+            copy.store.migration.begin(has_keys=True)
+            copy.commit()
+        reclaim(copy)
+        assert (copy.get(*ALL), copy.get(*ALL, revision=13), copy.hash_kv()) == expected
+        assert sum(stored[0] == POINTER for _, stored in copy.database.table(CURRENT)) == 10
+        assert not copy.store.migration.in_progress
+        copy.store.close()
+        shutil.rmtree(copy.path)
+
+    store.database._db.set_options({"disable_auto_compactions": "true"})  # no file may vanish during a copy
+    running = store.store.migration
+    running.begin(has_keys=True)
+    for step in (running.step, store.commit, *[running.step] * 4, running.finish):
+        step()
+        crash()
+        store.database.flush()
+        crash()
+        if running.has_rows and not store.database.pending:
+            store.database.failures = 1
+            with pytest.raises(DiskFullError):
+                running.step()
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_long_read_keeps_its_values_when_they_are_overwritten_and_compacted(migrated, is_committed):
+    fill(migrated, range(1100))
+    migrated.put(b"1099", bytes(SIZE))
+    if is_committed:
+        migrated.commit()
+    expected = migrated.get(*ALL)
+    reading = migrated.store.begin_range(RangeRequest(key=b"\0", range_end=b"\0").SerializeToString())
+    assert reading.step(10) is None
+    fill(migrated, range(1100), 1)
+    migrated.compact(migrated.revision)
+    migrated.delete_compacted(50)
+    migrated.database.defragment()
+    assert RangeResponse.FromString(finish(reading, 100)) == expected
+
+
+def test_previous_values_are_loaded_on_demand(migrated):
+    fill(migrated, [1, 1])
+    events = migrated.store.take_events()
+    migrated.store.load_previous(events)
+    assert events[1][1][0][3] == events[0][1][0][2]
+
+
+def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, monkeypatch):
+    monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
+    for survivor in range(8):
+        fill(migrated, [100 + survivor, *range(20)])
+        migrated.database.flush()
+    migrated.compact(migrated.revision)
+    migrated.delete_compacted()
+    migrated.database.defragment(0.0)
+    expected = migrated.get(*ALL)
+    assert reclaim(migrated, free_bytes=0).warn.called
+    assert migrated.database.blob_usage.garbage_bytes > 140 * SIZE
+    reclaim(migrated)
+    assert migrated.database.size_bytes < 2 * 28 * SIZE
+    migrated.database.defragment()
+    assert (migrated.database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+
+
+def test_many_small_blob_files_are_merged():
+    assert reclaimer.needs_rewrite(BlobUsage(200, 1 << 20, 0), 1 << 20)
+    assert not reclaimer.needs_rewrite(BlobUsage(200, 1 << 31, 1 << 29), 1 << 31)
+
+
+def test_close_during_a_defragmentation_loses_nothing(migrated):
+    fill(migrated, range(10))
+    expected = migrated.get(*ALL)
+    lock = migrated.database._rewriting
+    lock.acquire()
+    threading.Timer(0.1, lock.release).start()
+    migrated.reopen()
+    assert migrated.get(*ALL) == expected
+
+
+@pytest.mark.parametrize("damage", ["flip", "truncate", "delete"])
+def test_a_damaged_blob_file_fails_reads_and_is_named(migrated, damage):
+    for _ in range(2):
+        fill(migrated, range(10))
+        migrated.reopen()
+    _, file = sorted(migrated.path.glob("*.blob"))
+    data = file.read_bytes()
+    file.write_bytes(data[:1000] + bytes([data[1000] ^ 1]) + data[1001:] if damage == "flip" else data[:5000])
+    if damage == "delete":
+        file.unlink()
+    for read in (lambda: migrated.get(b"0000"), lambda: migrated.get(*ALL), migrated.hash_kv):
+        with pytest.raises(ReadFailed) as raised:
+            read()
+        assert "the store is corrupt" in raised.value.status.message and file.name in str(raised.value)
+    del raised
+    assert migrated.get(*ALL, keys_only=True).count == 10
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_pages_under_writes_show_one_revision_and_read_history_once(migrated, seed, monkeypatch):
+    random = Random(seed)
+    fill(migrated, range(0, 2000, 2), random.choice((5, SIZE)))
+    at, expected = migrated.revision, list(migrated.get(*ALL).kvs)
+    monkeypatch.setattr(past, "PastScan", None)
+    found, start = [], b"\0"
+    while len(found) < len(expected):
+        for _ in range(100):
+            key = b"%04d" % random.randrange(2100)
+            if random.random() < 0.4:
+                migrated.delete(key)
+            else:
+                migrated.put(key, bytes(random.choice((5, SIZE))))
+            if random.random() < 0.02:
+                migrated.commit()
+        page = migrated.get(start, b"\0", revision=at, limit=50)
+        assert page.count == len(expected) - len(found)
+        found += page.kvs
+        start = found[-1].key + b"\0"
+    assert found == expected
+    assert list(migrated.get(*ALL, revision=at, sort_order="DESCEND").kvs) == expected[::-1]
+    retained = migrated.store.keyspace.deltas
+    assert retained.get(start, None, at).rows_read == migrated.revision - at
+    retained.expire(0)
+    retained.expire(deltas.IDLE_S)
+    assert retained.get(start, None, at).rows_read == 0
+
+
+@pytest.mark.parametrize("hashes", [False, True])
+def test_a_compaction_reads_the_whole_store_only_for_the_hash_check(migrated, hashes, monkeypatch):
+    monkeypatch.setattr(store_module, "HASHED_KEYS", 100)
+    fill(migrated, range(1000), 5)
+    migrated.compact(migrated.revision)
+    migrated.delete_compacted()
+    migrated.store.hashes_compactions = hashes
+    fill(migrated, range(5))
+    migrated.compact(migrated.revision)
+    migrated.commit()
+    assert migrated.store.compaction.step(10) != hashes
+    migrated.delete_compacted()
+    assert (migrated.store.compaction.hash_of(migrated.revision) is not None) == hashes
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_walk_and_scan_leave_the_same_rows_and_count_the_same_bytes(tmp_path, seed, monkeypatch):
+    results = []
+    for factor in (0, 1, 10):
+        monkeypatch.setattr(compaction, "SCAN_FACTOR", factor)
+        random, store = Random(seed), StoreUnderTest(tmp_path / str(factor))
+        for round_ in range(4):
+            if round_ == 1:
+                store.store.migration.begin(has_keys=True)
+            for _ in range(60):
+                key = b"k" + bytes(random.choices(b"\0\x01\xff", k=random.randrange(3)))
+                store.put(key, bytes(random.choice((0, SIZE))))
+                if random.random() < 0.3:
+                    store.delete(key, random.choice((b"", b"l")))
+            store.compact(store.revision - random.randrange(5))
+            store.commit()
+            if round_ == 2:
+                deleted = store.store.compaction.deleted_versions
+                while store.store.compaction.deleted_versions == deleted:
+                    store.store.compaction.step(2)
+                store.reopen()
+            store.delete_compacted(1)
+        history, versions = (list(store.database.table(table)) for table in (HISTORY, VERSIONS))
+        retained = sum(len(row + kv) for row, kv in history) + sum(len(row) + (size == b"t") for row, size in versions)
+        assert store.store.keyspace.history_bytes - store.store.compaction.freed_bytes == retained
+        results.append((history, versions))
+        store.store.close()
+    assert results[0] == results[1] == results[2]

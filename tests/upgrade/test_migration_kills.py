@@ -1,0 +1,52 @@
+"""A member that is killed again and again while it migrates its store loses nothing."""
+
+import os
+import time
+from contextlib import closing
+from random import Random
+
+from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
+from loadtest.launcher import Kind, Server, wait_until
+from tests.calls import Api
+from tests.kvorum.utl.commands import hash_kv
+from tests.seeds import seed
+from tests.upgrade.releases import PREVIOUS, export, install
+
+ROUNDS = int(os.environ.get("KVORUM_CRASH_ROUNDS", "3"))
+BATCHES = 10 * ROUNDS
+
+
+def test_kills_at_random_moments(tmp_path):
+    chosen = seed("KVORUM_CRASH_SEED")
+    print(f"KVORUM_CRASH_SEED={chosen}")
+    random, expected = Random(chosen), {}
+
+    def write(api, batch):
+        values = {b"%04d/%02d" % (batch, n): random.randbytes(random.choice((10, 3000))) for n in range(100)}
+        api(TxnRequest(success=[{"request_put": {"key": key, "value": value}} for key, value in values.items()]))
+        expected[batch] = values
+
+    # Frequent flushes make the intermediate states durable.
+    with closing(Server(Kind.KVORUM, tmp_path, {"snapshot-count": "1"})) as member:
+        install(member, export(PREVIOUS, tmp_path))
+        member.start()
+        with Api(member.address) as api:
+            for batch in range(BATCHES):
+                write(api, batch)
+        install(member, None)
+        for round_ in range(ROUNDS):
+            time.sleep(random.random() * round_ / ROUNDS)
+            member.kill()
+            member.start()
+            with Api(member.address) as api:
+                for batch in random.sample(range(BATCHES), random.randrange(10)):
+                    write(api, batch)
+        before = hash_kv(member.address)
+        member.kill()
+        member.start()
+        wait_until(lambda: member.logged("migrated the store"), "the migration", 60)
+        assert hash_kv(member.address) == before
+        with Api(member.address) as api:
+            for batch, values in expected.items():
+                found = api(RangeRequest(key=b"%04d/" % batch, range_end=b"%04d0" % batch)).kvs
+                assert {kv.key: kv.value for kv in found} == values
