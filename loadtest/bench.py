@@ -246,7 +246,7 @@ def production_rounds(
         for _ in announced_rounds(case, args):
             try:
                 yield case, bench.measure_both(case)
-            except (go_load.LoadFailed, Unsupported) as error:
+            except (go_load.LoadFailed, Unsupported, RuntimeError, TimeoutError) as error:  # or a start failed
                 failures.append(f"{case}: {error}")
                 print(failures[-1], file=sys.stderr)
 

@@ -25,6 +25,7 @@ class LongTestsTogether(LoadFileScheduling):
 class Controller:
     """The plugin of the process that distributes the tests."""
 
+    @pytest.hookimpl(optionalhook=True)
     def pytest_xdist_make_scheduler(self, config: pytest.Config, log) -> LoadFileScheduling | None:
         return LongTestsTogether(config, log) if config.getvalue("dist") == "loadfile" else None
 
