@@ -13,7 +13,8 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.live import ROOT, is_live, is_long
 
-NICENESS = 7
+NICENESS = 4
+"""Four tenths of a normal share. With much less, these tests would finish last, on one core."""
 
 
 class LongTestsTogether(LoadFileScheduling):

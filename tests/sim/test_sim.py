@@ -12,14 +12,6 @@ from tests.sim.seeds import digest_under, run_seeds
 SEEDS = int(os.environ.get("KVORUM_SIM_SEEDS", "40"))
 
 
-def test_seeds() -> None:
-    """`make sim SEEDS=…` runs more of them, `make sim SEED=…` one again, with its trace."""
-    report = run_seeds(range(1, 1 + SEEDS))
-    assert report.seeds == SEEDS, "a process of the simulator ended early"
-    assert not report.failures, "\n".join([*report.failures, report.text()])
-    print(report.text())
-
-
 @pytest.mark.parametrize("seed", [3, 7])
 def test_a_seed_replays_exactly(seed: int) -> None:
     """Also when it is traced."""
@@ -31,3 +23,12 @@ def test_a_seed_replays_exactly(seed: int) -> None:
 @pytest.mark.parametrize("seed", [2, 5])
 def test_no_order_of_sets_decides_anything(seed: int) -> None:
     assert digest_under(1, seed) == digest_under(2, seed)
+
+
+# Last, because it can use all cores if the other workers have finished.
+def test_seeds() -> None:
+    """`make sim SEEDS=…` runs more of them, `make sim SEED=…` one again, with its trace."""
+    report = run_seeds(range(1, 1 + SEEDS))
+    assert report.seeds == SEEDS, "a process of the simulator ended early"
+    assert not report.failures, "\n".join([*report.failures, report.text()])
+    print(report.text())
