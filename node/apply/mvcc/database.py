@@ -11,6 +11,7 @@ raise `ReadFailed`, and a scan that has raised must not be resumed.
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain
 from math import inf
@@ -48,6 +49,8 @@ take it back, until something is used that the older does not know.
 """
 
 _MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
+
+_PARALLEL_ROWS: Final = 120
 
 _T = TypeVar("_T")
 _FIRST: Final = itemgetter(0)
@@ -172,6 +175,7 @@ class Database:
         cast(Any, self._write_options).disable_wal = True
         self._writes_blobs = False
         self._blob_check: BlobCheck | None = None
+        self._reader = ThreadPoolExecutor(1, "store-read")
         self._rewriting = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
@@ -221,8 +225,14 @@ class Database:
 
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
         """The values of many rows, in order. In key order and close together they cost 1.3 us each, not 3.8."""
+        get = cast(Callable[[list[bytes]], list[bytes | None]], self._db.get)
         try:
-            values = cast(list[bytes | None], self._db.get(cast(Any, rows)))
+            if len(rows) < _PARALLEL_ROWS:
+                values = get(rows)
+            else:  # rocksdict releases the GIL here, and each blob is a read and a checksum of its own
+                half = len(rows) // 2
+                second = self._reader.submit(get, rows[half:])
+                values = get(rows[:half]) + second.result()
         except Exception as error:
             raise self._read_failed(error) from None
         if self.pending:
@@ -462,6 +472,7 @@ class Database:
 
     def close(self) -> None:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
+        self._reader.shutdown()
         aborts = self._rewriting.locked()
         if aborts:
             self._db.cancel_all_background(True)  # flushes first

@@ -2,14 +2,16 @@
 
 from bisect import bisect_right
 from collections.abc import Generator, Iterable
+from operator import itemgetter
 from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import Database, View
 from kvorum.node.apply.mvcc.keyspace import Change, Event
 from kvorum.node.apply.mvcc.message import deleted_key_value, key_of
 from kvorum.node.apply.mvcc.past import PastVersions
+from kvorum.node.apply.mvcc.pointers import POINTER, load_all, size_of
 from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_from, main_of
 
 # [start, end) of keys, end None when open.
@@ -82,7 +84,8 @@ def read_history(
                 events.append((revision, changes if revision != compacted_revision else _last_of_each(changes)))
                 changes = []
             if rows >= max_rows or size_bytes >= max_bytes:
-                return events, revision
+                to_revision = revision
+                break
             seen.update(seen_in_revision)
             seen_in_revision.clear()
             revision = main
@@ -96,14 +99,31 @@ def read_history(
         before = None
         if want_prev:
             if main > compacted_revision:
-                before = seen[key] if key in seen else previous.get(key)
+                before = seen[key] if key in seen else previous.stored(key)
             seen_in_revision[key] = None if is_delete else kv
-            size_bytes += len(before or b"")
+            size_bytes += size_of(before) if before else 0
         size_bytes += len(kv)
         changes.append((is_delete, key, deleted_key_value(key, main) if is_delete else kv, before))
     if changes:
         events.append((revision, changes if revision != compacted_revision else _last_of_each(changes)))
+    if want_prev:
+        yield from load_previous(events, previous.view)
     return events, to_revision
+
+
+def load_previous(events: list[Event], view: View) -> Generator[None, None, None]:
+    """Replaces the pointers among the previous values with their KeyValues. Yields every `STEP_ROWS` of them."""
+    found = [
+        (changes, position, stored)
+        for _, changes in events
+        for position, (_, _, _, stored) in enumerate(changes)
+        if stored is not None and stored[0] == POINTER
+    ]
+    for number, kv in enumerate(load_all(map(itemgetter(2), found), view)):
+        changes, position, _ = found[number]
+        changes[position] = (*changes[position][:3], kv)
+        if number % STEP_ROWS == STEP_ROWS - 1:
+            yield
 
 
 def _last_of_each(changes: list[Change]) -> list[Change]:

@@ -11,10 +11,11 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc import deltas
+from kvorum.node.apply.mvcc import deltas, engine
 from kvorum.node.apply.mvcc.database import Database, View, overlay
 from kvorum.node.apply.mvcc.keyspace import Keyspace
 from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.mvcc.pointers import pointer
 from kvorum.node.apply.mvcc.rows import (
     CURRENT,
     CURRENT_END,
@@ -114,6 +115,14 @@ class PastVersions:
         """The KeyValue of that version."""
         row = self.row(key)
         return None if row is None else self.view.get(row)
+
+    def stored(self, key: bytes) -> bytes | None:
+        """As `get`, but a pointer without metadata for a KeyValue that is known to be large."""
+        row = self.row(key)
+        if row is None:
+            return None
+        size = 0 if key in self._uncommitted else int.from_bytes(self._seeker.value())
+        return pointer(row, size, b"") if size >= engine.LARGE_BYTES else self.view.get(row)
 
 
 def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:

@@ -21,7 +21,7 @@ _HEAD_BYTES: Final = _HEAD.size
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
 """Of a pointer."""
 
-_BATCH_BYTES: Final = 128 << 10
+_BATCH_BYTES: Final = 768 << 10
 
 
 def pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:

@@ -13,10 +13,10 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import Current
-from kvorum.node.apply.mvcc.database import Cursor, Database, Position
+from kvorum.node.apply.mvcc.database import Cursor, Database, Position, View
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
-from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, read_history
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, read_history
 from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, HeaderFields, Headers, varint
 from kvorum.node.apply.mvcc.migration import Migration
@@ -238,10 +238,8 @@ class Store:
 
     def load_previous(self, events: list[Event]) -> None:
         """Replaces the pointers among the previous values with their KeyValues. Call it before compaction continues."""
-        for _, changes in events:
-            for position, (is_delete, key, kv, stored) in enumerate(changes):
-                if stored is not None and stored[0] == POINTER:
-                    changes[position] = (is_delete, key, kv, self.keyspace.current.load(stored))
+        for _ in load_previous(events, View(self.database)):
+            pass
 
     # --- reads -------------------------------------------------------------------------------------------------------
 
