@@ -273,16 +273,21 @@ class Peer:
     # what is sent
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Messages, all to this member."""
-        if self._messages is None:
+        """Writes messages, all to this member."""
+        channel, stream = self._channel, self._messages
+        if channel is None or stream is None:
             self._drop(len(messages), None)
             return
-        if len(messages) == 1:
-            if messages[0].type in _BULK_TYPES:
-                self._send_entries(messages)
-            else:
-                self._send_batch(self._messages, messages, MESSAGES_QUEUE_BYTES)
-            return
+        channel.gather()
+        if len(messages) > 1:
+            self._send_several(stream, messages)
+        elif messages[0].type in _BULK_TYPES:
+            self._send_entries(messages)
+        else:
+            self._send_batch(stream, messages, MESSAGES_QUEUE_BYTES)
+        channel.flush()
+
+    def _send_several(self, stream: ClientStream, messages: Sequence[Message]) -> None:
         small: list[Message] = []
         bulk: list[Message] = []
         bulk_bytes = 0
@@ -299,7 +304,7 @@ class Peer:
             bulk_bytes += size
         # The small ones first: they are to wait for nothing.
         if small:
-            self._send_batch(self._messages, small, MESSAGES_QUEUE_BYTES)
+            self._send_batch(stream, small, MESSAGES_QUEUE_BYTES)
         if bulk:
             self._send_entries(bulk)
 
@@ -314,11 +319,6 @@ class Peer:
         else:
             stream.send(payload)
             self.sent_bytes += len(payload)
-
-    def flush(self) -> None:
-        """Write what was sent in this turn."""
-        if self._channel is not None:
-            self._channel.flush()
 
     def _send_entries(self, messages: Sequence[Message]) -> None:
         if self._entries is not None:

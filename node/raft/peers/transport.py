@@ -173,7 +173,6 @@ class PeerTransport:
                 self.unreachable(to)
             else:
                 peer.send(batch)
-                peer.flush()
 
     def forward(self, member: int, payload: bytes) -> None:
         """See Transport."""
