@@ -50,6 +50,9 @@ from kvorum.node.raft.writer import Disk, LogWriter
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.timers import CallLater, CallSoon
 
+BACKLOG_GAP_S: Final = 0.0002
+"""An input that follows the previous work this closely was already waiting, and others may be queued behind it."""
+
 LEVELS: Final = {
     LogLevel.DEBUG: Level.DEBUG,
     LogLevel.INFO: Level.INFO,
@@ -183,7 +186,7 @@ class Driver:
         self._working = False
         self._is_scheduled = False
         self._proposed: list[Held] = []  # for the next `_work`
-        self._outgoing: list[Message] = []  # likewise
+        self._worked_at = 0.0
         self._over = False  # `finish` or `restart` was called
         self._installing = 0  # the index of the snapshot that the core wants in place of everything
         self._advances = config.initial_election_tick_advance
@@ -401,21 +404,18 @@ class Driver:
             self._work()
 
     def _work_soon(self) -> None:
-        if self._writer.waits_inline:
+        """An input to an idle process is handled immediately; inputs that have queued up share one `_work`."""
+        if self._is_scheduled:
+            return
+        if self._writer.waits_inline or self._now() - self._worked_at >= BACKLOG_GAP_S:
             self._work()
-        elif not self._is_scheduled:
+        else:
             self._is_scheduled = True
             self._call_soon(self._scheduled_work)
 
     def _scheduled_work(self) -> None:
         self._is_scheduled = False
         self._work()
-        self._send_outgoing()
-
-    def _send_outgoing(self) -> None:
-        if self._outgoing:
-            outgoing, self._outgoing = self._outgoing, []
-            self._transport.send(outgoing)
 
     def _work(self) -> None:
         """Does what the core wants done, until it wants nothing."""
@@ -441,6 +441,7 @@ class Driver:
             self._retention.ask_apply()
         finally:
             self._working = False
+        self._worked_at = self._now()
         if self._proposer.must_retry(node):
             self._proposer.propose(node, [])
             if node.has_ready():
@@ -457,6 +458,7 @@ class Driver:
         if len(committed) == 1 and is_awaited and not ready.entries and committed[0][2] == EntryType.NORMAL:
             self._delivery.hand_out(committed)
             committed = []
+        outgoing: list[Message] = []
         append = None
         for message in ready.messages:
             to = message.to
@@ -465,10 +467,11 @@ class Driver:
             elif message.type is MessageType.SNAP:
                 self._retention.send(message)
             else:
-                self._outgoing.append(message)
-        if origins and len(self._outgoing) > 1 and self._outgoing[0].to not in origins:
-            self._outgoing.sort(key=lambda message: message.to not in origins)
-        self._send_outgoing()  # first: the followers' disks work beside this one's
+                outgoing.append(message)
+        if origins and len(outgoing) > 1 and outgoing[0].to not in origins:
+            outgoing.sort(key=lambda message: message.to not in origins)
+        if outgoing:  # first: the followers' disks work beside this one's
+            self._transport.send(outgoing)
         if ready.read_states:
             for read in ready.read_states:
                 self._leadership.on_read_index(node, read.index, read.context)
@@ -486,6 +489,7 @@ class Driver:
         """What the core wanted on disk is there, and this may be said now."""
         node = self._node
         assert node is not None
+        outgoing: list[Message] = []
         for response in responses:
             if response.to == self._id:
                 try:
@@ -493,11 +497,10 @@ class Driver:
                 except PeerNotFound:  # its own acknowledgement, after it was removed
                     continue
             else:
-                self._outgoing.append(response)
-        if self._over or self._writer.waits_inline:
-            self._send_outgoing()
-        if self._outgoing or not self._working:
-            self._work_soon()  # proposals that arrived during the sync leave with the acknowledgement
+                outgoing.append(response)
+        if outgoing:
+            self._transport.send(outgoing)
+        self._work()
 
     def _say(self, level: LogLevel, text: str) -> None:
         if not text.endswith("missing from unstable log; ignoring"):  # part of every write that overlaps another
