@@ -98,15 +98,13 @@ class Proposer:
         if self._must_wait(node):
             self._hold(fresh)
             return False
+        if held:
+            fresh = [batch for batch in held.take(self._now()) if node.leads or batch.sender != Process.APPLY] + fresh
         backlog_bytes = self._delivery.backlog_bytes
         if node.leads and backlog_bytes > MAX_BACKLOG_BYTES:
             urgent = [batch for batch in fresh if is_urgent(batch.data) and backlog_bytes < 2 * MAX_BACKLOG_BYTES]
             self._refuse([batch for batch in fresh if batch not in urgent], errors.REQUEST_TOO_MANY_REQUESTS)
-            if not urgent:
-                return False
             fresh = urgent
-        elif held:
-            fresh = [batch for batch in held.take(self._now()) if node.leads or batch.sender != Process.APPLY] + fresh
         if not fresh:
             return False
         data = [batch.data for batch in fresh]
