@@ -121,6 +121,7 @@ class Calls:
         arrival: Arrival | None = None,
         flush: Callable[[], None] = lambda: None,
         give_way: Callable[[], None] = lambda: None,
+        is_cpu_short: Callable[[], bool] = lambda: False,
     ) -> None:
         self._origin = origin
         self._member = member
@@ -145,7 +146,10 @@ class Calls:
         self._flush = flush
         self._arrival = arrival if arrival is not None else Arrival()
         self._proposals_pace = Pace(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
-        self._reads_pace = Pace(self._send_reads, call_soon, call_later, give_way, LEAST_READS)
+        self._has_peers = False
+        self._reads_pace = Pace(
+            self._send_reads, call_soon, call_later, give_way, LEAST_READS, lambda: self._has_peers and is_cpu_short()
+        )
         self._proposals_at = self._reads_at = 0.0  # when the first of those came that have gathered
         self._waiting: dict[int, Call] = {}  # the oldest first
         self._large = LargeReplies(ReplyBudget(call_later, now), self._resend)
@@ -413,7 +417,10 @@ class Calls:
             self._tell_ended(slow, data, now)
 
     def on_leadership(self, *, is_alone: bool) -> None:
-        """With other voters a question to them comes before each batch of reads: then few large ones cost less."""
+        """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
+        short. The leader batches the proposals of all members: holding them here too would only add latency."""
+        self._has_peers = not is_alone
+        self._proposals_pace.holds = is_alone
         self._reads_pace.set_least(LEAST_READS if is_alone else 0)
 
     def on_serving(self, with_users: bool) -> None:

@@ -39,6 +39,9 @@ FEWEST_SKIPPED: Final = 16
 MOST_SKIPPED: Final = 4096
 """Batches that leave without waiting for anybody after that was in vain: twice as many each time."""
 
+PERSISTENCE: Final = 64
+"""A persistent pace skips so many times fewer batches: none after an occasional miss."""
+
 
 class Pace:
     """Of one kind of requests. `leave` sends what has gathered, and calls `left`. `give_way` lets another process have
@@ -51,12 +54,16 @@ class Pace:
         call_later: CallLater,
         give_way: Callable[[], None],
         least: int,
+        is_persistent: Callable[[], bool] = lambda: False,
     ) -> None:
         self._leave = leave
         self._give_way = give_way
         self._least = least
         self._call_soon = call_soon
         self._call_later = call_later
+        self._is_persistent = is_persistent
+        self.holds = True
+        """If false, requests leave within the event loop iteration in which they arrive."""
         self.is_set = False
         """Whether it is settled when what has gathered will leave."""
         self.wanted = least
@@ -102,7 +109,7 @@ class Pace:
         if self._least:
             self.wanted = max(self._least, waiting // 2)
         self.is_set = False
-        self._is_under_way = True
+        self._is_under_way = self.holds
         self._left_at = now
         if self._timer is not None:
             self._timer.cancel()
@@ -113,7 +120,7 @@ class Pace:
         self._is_under_way = False
         self._took_s = now - self._left_at
         self._waits_since = now
-        if 1 < count + gathered <= MOST_AWAITED and self._skip == 0:
+        if 1 < count + gathered <= MOST_AWAITED and self._skip == 0 and self.holds:
             self._awaits = True
             self.wanted = count + gathered
             self._gather_until = now + GATHERED_S
@@ -136,5 +143,5 @@ class Pace:
         self.wanted = self._least
 
     def _miss(self) -> None:
-        self._skip = self._skipped_next
+        self._skip = self._skipped_next // PERSISTENCE if self._is_persistent() else self._skipped_next
         self._skipped_next = min(2 * self._skipped_next, MOST_SKIPPED)

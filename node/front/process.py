@@ -45,6 +45,7 @@ from kvorum.node.links.state import StateAsks, States, answer
 from kvorum.node.links.stats import Figures, add
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, Serves
+from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.slow_lines import SlowLines
 from kvorum.node.tls import listening
 from kvorum.pb.internal_pb2 import MembershipState, Publish
@@ -100,6 +101,7 @@ class FrontProcess:
             arrival=arrival,
             flush=self._flush,
             give_way=os.sched_yield,
+            is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
         self.states = StateAsks(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)

@@ -204,3 +204,26 @@ def test_of_many_nobody_is_awaited(h: Harness) -> None:
     h.leave()
     h.answer()
     assert h.pace.wanted == LEAST
+
+
+def test_a_pace_that_does_not_hold_sets_no_timer(h: Harness) -> None:
+    h.pace.holds = False
+    for is_answered in (False, True, True):
+        h.ask(2)
+        h.soon.pop()()
+        if is_answered:
+            h.answer()
+    assert (h.sent, h.timers) == ([2, 2, 2], [])
+
+
+def test_a_persistent_pace_backs_off_only_after_repeated_misses(h: Harness) -> None:
+    h.pace = Pace(h.leave, h.soon.append, h.call_later, h.give_way, LEAST, lambda: True)
+    h.ask(8)
+    h.leave()
+    for count in (8, 7, 6):
+        h.answer()
+        assert h.pace.wanted == count
+        h.ask(count - 1)
+        h.wait()
+    h.answer()
+    assert h.pace.wanted == LEAST
