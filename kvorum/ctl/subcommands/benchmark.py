@@ -50,7 +50,8 @@ def _validate(name: str, given: Given) -> None:
     for flag, (lowest, highest) in bounds.items():
         if flag in given.flags and not lowest <= given[flag] <= highest:
             bound = f"at least {lowest}" if given[flag] < lowest else f"at most {highest}"
-            raise Failed(f"--{flag} must be {bound}", EXIT_BAD_ARGUMENTS)
+            reason = ", the number of --keys" if flag == "limit" and given[flag] > highest else ""
+            raise Failed(f"--{flag} must be {bound}{reason}", EXIT_BAD_ARGUMENTS)
     if name == "txn" and given["keys"] < given["clients"]:
         raise Failed("--keys must be at least --clients: each client updates its own keys", EXIT_BAD_ARGUMENTS)
     if name == "range" and given["consistency"] not in ("l", "s"):
@@ -70,6 +71,10 @@ async def _run(session: Session, prefix: str) -> None:
             connections.append(connection)
         for connection in connections[: len(endpoints)]:
             await _check_quota(session, connection)
+        if session.command.name in ("range", "txn") and 0 < given["rate"] < given["keys"]:
+            sys.stderr.write(
+                f"Creating {given['keys']} keys at this --rate takes {given['keys'] // given['rate']} s.\n"
+            )
         run = Benchmark(given, connections, prefix, session.timeout_s)
 
         def interrupt() -> None:
@@ -115,7 +120,7 @@ async def _clean_up(client: AsyncClient, prefix: str, value_bytes: int, earlier:
 
 def _report(session: Session, run: Benchmark) -> None:
     results: dict[str, dict[str, Any]] = {
-        name: {"count": one.count, "per_second": round(one.count / run.seconds, 1), "latency_ms": one.percentiles_ms()}
+        name: {"count": one.count, "per_second": round(one.count / one.seconds, 1), "latency_ms": one.percentiles_ms()}
         for name, one in run.latencies.items()
         if one.count
     }

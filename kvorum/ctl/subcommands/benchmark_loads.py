@@ -36,6 +36,8 @@ class Latencies:
     def __init__(self) -> None:
         self._buckets: Counter[str] = Counter()
         self.count = 0
+        self.seconds = 0.0
+        """The time in which the samples were taken."""
 
     def add(self, seconds: float) -> None:
         self._buckets[f"{seconds * 1000:.2e}"] += 1
@@ -86,8 +88,11 @@ class Benchmark:
             request = {"put": self._put, "range": self._range, "txn": self._txn, "watch": self._put_timestamp}[name]
             began, cpu_before = time.monotonic(), time.process_time()
             await self._send(name, self._given["total"], request, requests)
+            requests.seconds = time.monotonic() - began
             await self._await_events(set(receivers))
             self.seconds, self.cpu_s = time.monotonic() - began, time.process_time() - cpu_before
+            if watches:
+                self.latencies["event"].seconds = self.seconds
 
     async def _guarded(self, work: Awaitable[None]) -> None:
         try:
@@ -101,7 +106,6 @@ class Benchmark:
         numbers, rate, began = iter(range(total)), self._given["rate"], time.monotonic()
 
         async def work(client: int) -> None:
-            connection = self._connections[client % len(self._connections)]
             for number in numbers:
                 # A request that is late because all clients were busy counts from the time that it was due.
                 start = due = began + number / rate if rate else time.monotonic()
@@ -110,7 +114,7 @@ class Benchmark:
                     start = time.monotonic()
                 if self.failure:
                     return
-                await request(connection, client, number)
+                await request(self._connections[number % len(self._connections)], client, number)
                 latencies.add(time.monotonic() - start)
                 progress.advance(1)
 
