@@ -1,4 +1,4 @@
-"""What apply tells watch: committed events, markers and slices of history, as a stream that never lies about its gaps.
+"""What apply tells watch: events, markers and slices of history, as a stream that never lies about its gaps.
 
 Whatever lies between the stream's end and the store's revision when something is sent
 (events withheld for want of credit, executed before anybody wanted them, or without the previous values that are now

@@ -510,7 +510,8 @@ class Apply:
     def _tick(self, now: float) -> None:
         self._health.tick(now)
         self._scrubber.step()
-        self._reclaimer.tick(now)
+        if not self._health.damage:
+            self._reclaimer.tick(now, is_verified=self._scrubber.is_done)
         self._store.keyspace.deltas.expire(now)
         if not self._serving:
             return

@@ -62,8 +62,11 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
             assert api(rpc.RangeRequest(key=b"key")).kvs[0].value.startswith(b"<99>")
             assert run(CTL, ["endpoint", "health", f"--endpoints={follower.address}"]) == 1
             assert file.name in api.status(rpc.DefragmentRequest()).message
-            assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
-            assert file.name in follower.logged("the member cannot continue")[0]["error"]
+            if suffix == "sst":
+                assert follower.wait_ended() == 1, "RocksDB rejects writes from then on"
+                assert file.name in follower.logged("the member cannot continue")[0]["error"]
+            else:
+                api(rpc.PutRequest(key=b"key"))
             healthy(rpc.PutRequest(key=b"key"))
         assert get(leader, "/health")[0] == 200
 

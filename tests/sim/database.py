@@ -14,7 +14,8 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Protocol
 
-from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database, overlay
+from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database
+from kvorum.node.apply.mvcc.iterators import overlay
 
 _Rows = dict[bytes, bytes]
 _Write = list[tuple[bytes, bytes | None]]
@@ -200,11 +201,14 @@ class SimulatedDatabase(Database):
         assert self._put is not None
         self._put(path, DatabaseFiles(self._look().rows))
 
-    def defragment(self, blob_share: float = 1.0) -> None:
+    def defragment(self, *_: float) -> None:
         """There are no files to rewrite."""
+
+    rewrite_tables = rewrite_blobs = check_space = defragment
 
     # figures
 
+    table_bytes = 0
     blob_usage = BlobUsage(0, 0, 0)
 
     @property

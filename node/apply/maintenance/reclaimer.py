@@ -8,10 +8,9 @@ from typing import Final
 from kvorum.log import Logger
 from kvorum.node.apply.host import Host, Job
 from kvorum.node.apply.mvcc.database import BlobUsage
-from kvorum.node.apply.mvcc.engine import BLOB_FILE_BYTES, MIB
+from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.apply.space import RESERVE_BYTES
 
 GARBAGE_SHARE: Final = 0.4
 MIN_GARBAGE_BYTES: Final = 64 * MIB
@@ -28,8 +27,9 @@ RETRY_S: Final = 60.0
 MIN_PAUSE_S: Final = 0.002
 
 
-def needs_rewrite(blobs: BlobUsage, store_bytes: int) -> bool:
+def needs_rewrite(blobs: BlobUsage, table_bytes: int) -> bool:
     """Whether the oldest blob files should be rewritten."""
+    store_bytes = blobs.size_bytes + table_bytes
     return (
         blobs.garbage_bytes >= max(MIN_GARBAGE_BYTES, GARBAGE_SHARE * store_bytes)
         or blobs.files > SPARE_FILES + store_bytes // MEAN_FILE_BYTES
@@ -41,6 +41,8 @@ class Reclaimer:
 
     def __init__(self, store: Store, host: Host, logger: Logger) -> None:
         self._database = store.database
+        self._store = store
+        self._seen_compaction = -1
         self._migration = store.migration
         self._host = host
         self._logger = logger
@@ -70,31 +72,34 @@ class Reclaimer:
             ended = self._host.now()
             self._not_before = ended + max(MIN_PAUSE_S, ended - began)
 
-    def tick(self, now: float) -> None:
-        """Call it regularly."""
+    def tick(self, now: float, *, is_verified: bool) -> None:
+        """Call it regularly, unless the store is damaged. `is_verified`: all SST files were read since the start."""
         if self._job is not None:
             if not self._job.is_alive():
                 self._job = None
                 self._collect()
-        elif now >= self._not_before and not self._migration.has_rows:
-            blobs, store_bytes = self._database.blob_usage, self._database.size_bytes
-            if self._migration.in_progress or needs_rewrite(blobs, store_bytes):
-                copied_bytes = min(
-                    blobs.size_bytes - blobs.garbage_bytes, int(blobs.files * REWRITTEN_SHARE + 1) * BLOB_FILE_BYTES
-                )
-                self._start(store_bytes - blobs.size_bytes + copied_bytes + 2 * RESERVE_BYTES, now)
-
-    def _start(self, needed_bytes: int, now: float) -> None:
-        if self._host.free_bytes() >= needed_bytes:
+        elif (
+            now >= self._not_before
+            and not self._migration.has_rows
+            and (is_verified if self._migration.in_progress else self._has_garbage())
+        ):
             self._job = self._host.run_aside("reclaim", self._rewrite)
-        else:  # RocksDB would reject all writes after running out of space
-            self._not_before = now + RETRY_S
-            self._logger.warn("not enough disk space to rewrite the store's files", needed_bytes=needed_bytes)
+
+    def _has_garbage(self) -> bool:
+        blobs, compaction = self._database.blob_usage, self._store.compaction
+        if compaction.finished_revision != self._seen_compaction:
+            # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
+            self._seen_compaction = compaction.finished_revision
+            blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - self._store.sizes()[1]))
+        return needs_rewrite(blobs, self._database.table_bytes)
 
     def _rewrite(self) -> None:
+        database = self._database
         try:
-            # At least one file: RocksDB rounds the share down.
-            self._database.defragment(min(1.0, REWRITTEN_SHARE + 1 / max(1, self._database.blob_usage.files)))
+            database.check_space(database.table_bytes)
+            database.rewrite_tables()
+            if needs_rewrite(database.blob_usage, database.table_bytes):
+                database.rewrite_blobs(REWRITTEN_SHARE)
         except Exception as error:
             self._error = error
 
@@ -113,5 +118,6 @@ class Reclaimer:
     def _on_error(self, error: Exception) -> None:
         if not is_database_error(error):
             raise error
+        self._seen_compaction = -1
         self._not_before = self._host.now() + RETRY_S
         self._logger.error("cannot reclaim disk space, trying again", error=str(error))

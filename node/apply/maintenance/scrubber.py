@@ -22,6 +22,11 @@ class Scrubber:
         # Not the history written since the start: under load the pass would never end.
         self._ranges = [(VERSIONS, VERSIONS_END), (HISTORY, history_from(database.position.revision + 1))]
 
+    @property
+    def is_done(self) -> bool:
+        """Whether the pass has ended."""
+        return not self._ranges
+
     def step(self) -> None:
         """Reads a slice. After an I/O error the next call retries it; damage ends the pass."""
         size_bytes = 0

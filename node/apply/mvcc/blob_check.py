@@ -21,16 +21,19 @@ class BlobCheck:
 
     def __init__(self, files: Iterable[Path]) -> None:
         self.corrupt: Path | None = None
+        self.error: str | None = None
+        """Why a file could not be read."""
         self._lock = threading.Lock()  # a defragmentation reports errors from its own thread
         self._steps = self._check(files)
 
-    def advance(self, size_bytes: float) -> None:
-        """Reads about so much more."""
+    def advance(self, size_bytes: float) -> bool:
+        """Reads about so much more; True when the pass has ended."""
         with self._lock:
             for read_bytes in self._steps:
                 size_bytes -= read_bytes
                 if size_bytes <= 0:
-                    return
+                    return False
+        return True
 
     def _check(self, files: Iterable[Path]) -> Generator[int, None, None]:
         for path in files:
@@ -38,7 +41,10 @@ class BlobCheck:
                 is_intact = yield from _is_intact(path)
             except FileNotFoundError:  # rewritten meanwhile
                 continue
-            except (OSError, struct.error):
+            except OSError as error:
+                self.error = f"{path}: {error.strerror}"
+                continue
+            except struct.error:
                 is_intact = False
             if not is_intact:
                 self.corrupt = path
@@ -46,7 +52,7 @@ class BlobCheck:
 
 
 def _is_intact(path: Path) -> Generator[int, None, bool]:
-    with path.open("rb") as file:
+    with path.open("rb", buffering=128 << 10) as file:
         left = os.fstat(file.fileno()).st_size - len(_HEADER) - _FOOTER_BYTES
         if file.read(len(_HEADER)) != _HEADER:
             return False

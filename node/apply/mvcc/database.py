@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain
-from math import inf
+from math import ceil, inf
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
@@ -31,8 +31,9 @@ from rocksdict import (
 )
 
 from kvorum.node.apply.mvcc.blob_check import BlobCheck
-from kvorum.node.apply.mvcc.engine import MIB, listed_blob_files, open_rocksdb
+from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.rows import CURSOR
 
 ROWS_END: Final = b"\xff"
@@ -82,26 +83,6 @@ class Position(NamedTuple):
     cursor: Cursor
     revision: int
     row_bytes: int  # keys and values of all rows that requests added, less those they replaced
-
-
-class Seeker:
-    """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error."""
-
-    __slots__ = ("_check", "_rows", "key", "next", "prev", "seek", "seek_for_prev", "value")
-
-    def __init__(self, rows: RdictIter, check: Callable[[RdictIter], None]) -> None:
-        self._rows = rows
-        self._check = check
-        self.seek, self.seek_for_prev = rows.seek, rows.seek_for_prev
-        self.next, self.prev = rows.next, rows.prev
-        self.key, self.value = rows.key, rows.value
-
-    def valid(self) -> bool:
-        """Whether the iterator is at a row."""
-        if self._rows.valid():
-            return True
-        self._check(self._rows)
-        return False
 
 
 class View:
@@ -176,6 +157,7 @@ class Database:
         self._writes_blobs = False
         self._blob_check: BlobCheck | None = None
         self._reader = ThreadPoolExecutor(1, "store-read")
+        self._is_closing = False
         self._rewriting = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
@@ -401,28 +383,60 @@ class Database:
         """Hard links of the files at `path`, which must not exist; flushes first what is not."""
         Checkpoint(self._db).create_checkpoint(path)
 
-    def defragment(self, blob_share: float = 1.0) -> None:
-        """Rewrite the SST files and this share of the blob files, the oldest first, dropping what is deleted.
+    # The next three take long: call them from a thread.
 
-        Long: call it from a thread of its own.
-        """
+    def defragment(self) -> None:
+        """Rewrite all files, dropping what is deleted."""
+        self.rewrite_tables()
+        self.rewrite_blobs(1.0)
+
+    def rewrite_tables(self) -> None:
+        """Rewrite the SST files. That also deletes the blob files that hold only garbage."""
         with self._rewriting:
             self._enable_blobs()
-            self._compact(CompactOptions())  # frees the blob files that hold only garbage, without copying
-            if not self._writes_blobs:
+            self._compact(CompactOptions())
+
+    def rewrite_blobs(self, share: float) -> None:
+        """Copy the live values out of this share of the blob files, the oldest first.
+
+        Checks for damage and disk space beforehand, because RocksDB rejects all writes after meeting either.
+        """
+        with self._rewriting:
+            files = listed_blob_files(self._db)
+            if not files:
                 return
+            count = ceil(len(files) * share)
+            oldest = list(files)[: count + 1]  # RocksDB takes a share, and flushes may add files meanwhile
+            check = BlobCheck(Path(self._path, name) for name in oldest)
+            while not check.advance(MIB):
+                self._raise_if_closing()
+            if check.error is not None:
+                raise self._read_failed(Exception(f"IO error: {check.error}"))
+            if check.corrupt is not None:
+                raise self._read_failed(Exception(f"Corruption: invalid blob file {check.corrupt}"))
+            self.check_space(sum(map(files.__getitem__, oldest)) + min(self.table_bytes, _MAX_COMPACTION_BYTES))
             options = CompactOptions()
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+            cutoff = min(1.0, (count + 0.1) / len(files))
             # Only for this run: otherwise every compaction would copy the oldest values, garbage or not.
             try:
-                self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(blob_share)})
+                self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(cutoff)})
                 self._compact(options)
             finally:
                 self._db.set_options({_BLOB_GC: "false"})
 
+    def check_space(self, size_bytes: int) -> None:
+        """Raise a database error unless new files of this size fit, with a margin for concurrent writes."""
+        check_space(self._path, size_bytes + self.unflushed_bytes)
+
+    def _raise_if_closing(self) -> None:
+        if self._is_closing:
+            raise Exception("Shutdown in progress")
+
     def _compact(self, options: CompactOptions) -> None:
         errors = self._property(_BACKGROUND_ERRORS)
         self._db.compact_range(None, None, options)  # RocksDB's C API drops the status
+        self._raise_if_closing()
         self.check_writable()
         if self._property(_BACKGROUND_ERRORS) > errors:
             raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
@@ -432,7 +446,12 @@ class Database:
     @property
     def size_bytes(self) -> int:
         """Files and memtables together; files that a compaction replaced and a reader still holds do not count."""
-        return self._property("rocksdb.live-sst-files-size") + self._property(_BLOB_BYTES) + self.unflushed_bytes
+        return self.table_bytes + self._property(_BLOB_BYTES) + self.unflushed_bytes
+
+    @property
+    def table_bytes(self) -> int:
+        """Of the SST files."""
+        return self._property("rocksdb.live-sst-files-size")
 
     @property
     def blob_usage(self) -> BlobUsage:
@@ -451,11 +470,11 @@ class Database:
         # Not `compaction-pending`, which stays 0 after a compaction has failed.
         if not self._property("rocksdb.estimate-pending-compaction-bytes"):
             return 0
-        return min(self.size_bytes - self._property(_BLOB_BYTES), _MAX_COMPACTION_BYTES)
+        return min(self.table_bytes + self.unflushed_bytes, _MAX_COMPACTION_BYTES)
 
     def unlisted_files(self) -> list[str]:
         """Data files that the MANIFEST lacks, after a crash or its truncation. Opening for writing deletes them."""
-        listed = {Path(file["name"]).name for file in self._db.live_files()} | listed_blob_files(self._db)
+        listed = {Path(file["name"]).name for file in self._db.live_files()} | set(listed_blob_files(self._db))
         files = Path(self._path).glob("[0-9]*")
         return sorted({file.name for file in files if file.suffix in (".sst", ".blob")} - listed)
 
@@ -473,6 +492,7 @@ class Database:
     def close(self) -> None:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
         self._reader.shutdown()
+        self._is_closing = True
         aborts = self._rewriting.locked()
         if aborts:
             self._db.cancel_all_background(True)  # flushes first
@@ -488,25 +508,3 @@ def _up_to(end: bytes) -> ReadOptions:
     options = ReadOptions()
     options.set_iterate_upper_bound(end)
     return options
-
-
-def overlay(
-    rows: Iterable[tuple[bytes, bytes]], changed: Iterable[tuple[bytes, bytes | None]], *, back: bool = False
-) -> Iterator[tuple[bytes, bytes]]:
-    """`rows` with `changed` laid over them, both sorted (`back`: downwards); None in `changed` takes a row away."""
-    changes = iter(changed)
-    change = next(changes, None)
-    for item in rows:
-        while change is not None and (change[0] >= item[0] if back else change[0] <= item[0]):
-            hides = change[0] == item[0]
-            if change[1] is not None:
-                yield change[0], change[1]
-            change = next(changes, None)
-            if hides:
-                break
-        else:
-            yield item
-    while change is not None:
-        if change[1] is not None:
-            yield change[0], change[1]
-        change = next(changes, None)

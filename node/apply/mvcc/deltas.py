@@ -73,6 +73,11 @@ class Delta:
         deleted: int = len(self._deleted) - self._deleted.bisect_left(start)
         return created - deleted
 
+    def creations(self, start: bytes, end: bytes | None) -> int:
+        """How many keys of [start, end) were created since."""
+        created = self._created
+        return int((len(created) if end is None else created.bisect_left(end)) - created.bisect_left(start))
+
     def is_empty(self, start: bytes) -> bool:
         """Whether no key from `start` on has changed."""
         return not self._changed or self._changed[-1] < start

@@ -1,12 +1,17 @@
 """How RocksDB is configured and opened, and which files it has."""
 
+import errno
+import os
 import re
+import shutil
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final
 
 from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
 
 from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.space import RESERVE_BYTES
 
 MIB: Final = 1 << 20
 
@@ -16,6 +21,8 @@ LARGE_BYTES: Final = 1024
 """From format 3 on, a KeyValue of this size goes to a blob file, which RocksDB's compactions do not rewrite."""
 
 BLOB_FILE_BYTES: Final = 32 * MIB
+
+_BLOB_FILE: Final = re.compile(r"^blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*garbage_blob_bytes: (\d+)", re.M)
 
 
 def _options(*, create: bool) -> Options:
@@ -74,7 +81,20 @@ def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
     return Rdict(path, options, column_families={"default": options}, access_type=access)
 
 
-def listed_blob_files(db: Rdict) -> set[str]:
-    """The blob files in the MANIFEST, which `live_files` omits."""
-    description = db.property_value("rocksdb.sstables") or ""
-    return {f"{int(number):06}.blob" for number in re.findall(r"^blob_file_number: (\d+)", description, re.MULTILINE)}
+def listed_blob_files(db: Rdict) -> dict[str, int]:
+    """The blob files in the MANIFEST, which `live_files` omits, with their live bytes; the oldest first."""
+    found = _BLOB_FILE.findall(db.property_value("rocksdb.sstables") or "")
+    return {f"{int(number):06}.blob": int(total) - int(garbage) for number, total, garbage in found}
+
+
+def check_space(path: str, size_bytes: int) -> None:
+    """Raises a database error unless so much fits in the directory. Only an allocation reveals a user's quota."""
+    try:
+        if shutil.disk_usage(path).free < size_bytes + RESERVE_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        with TemporaryFile(dir=path) as file:
+            os.posix_fallocate(file.fileno(), 0, size_bytes + 1)
+    except OSError as error:
+        raise Exception(
+            f"IO error: {error.strerror}: rewriting {path} needs {size_bytes + RESERVE_BYTES} bytes"
+        ) from error

@@ -12,7 +12,8 @@ from typing import Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import deltas, engine
-from kvorum.node.apply.mvcc.database import Database, View, overlay
+from kvorum.node.apply.mvcc.database import Database, View
+from kvorum.node.apply.mvcc.iterators import overlay
 from kvorum.node.apply.mvcc.keyspace import Keyspace
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.pointers import pointer
@@ -31,6 +32,9 @@ from kvorum.node.apply.mvcc.rows import (
 
 BACK_ROWS: Final = 500
 """A delta may read so many rows of history, and as many again for every `_KEYS_PER_BUDGET` live keys of its range."""
+
+MAX_SKIPPED: Final = 2000
+"""Uncommitted rows, and keys created since, are skipped outside of slices. More of either need the scan."""
 
 _KEYS_PER_BUDGET: Final = 1000
 _PAGED_KEYS_PER_BUDGET: Final = 100  # further pages will share the delta, whereas each would need its own scan
@@ -137,15 +141,18 @@ def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
 class PastRange:
     """[start, end) at revision `at`. Call `advance` until it is ready, then `count` and `stored` before any write."""
 
-    def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, *, is_paged: bool) -> None:
+    def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, limit: int) -> None:
+        """Only the first `limit` keys will be read."""
+        self._limit = limit
         self._keyspace = keyspace
         self._start, self._end, self._at = start, None if end is None else max(start, end), at
         first, last = keyspace.current.ranks(start, end)
+        is_paged = limit < last - first
         budget = BACK_ROWS + BACK_ROWS * (last - first) // (_PAGED_KEYS_PER_BUDGET if is_paged else _KEYS_PER_BUDGET)
         self._delta = keyspace.deltas.get(start, end, at)
         self._give_up_at = self._delta.rows_read + budget
         self._scan: PastScan | None = None
-        if keyspace.revision - main_of(self._delta.position) >= budget:
+        if keyspace.revision - main_of(self._delta.position) >= budget or len(keyspace.database.pending) > MAX_SKIPPED:
             self._scan = PastScan(keyspace.database, start, end, at)
 
     @property
@@ -160,11 +167,18 @@ class PastRange:
         if self._at < self._keyspace.compacted_revision:
             raise ApiError(errors.COMPACTED)
         delta = self._delta
-        if delta.advance(min(rows, BACK_ROWS)):
+        is_current = delta.advance(min(rows, BACK_ROWS))
+        if is_current and not self._skips_many():
             return True
-        if delta.rows_read >= self._give_up_at or delta.size_bytes > deltas.MAX_BYTES:
+        if is_current or delta.rows_read >= self._give_up_at or delta.size_bytes > deltas.MAX_BYTES:
             self._scan = PastScan(self._keyspace.database, self._start, self._end, self._at)
         return False
+
+    def _skips_many(self) -> bool:
+        current = self._keyspace.current
+        first, last = current.ranks(self._start, self._end)
+        reach = first + self._limit + MAX_SKIPPED
+        return self._delta.creations(self._start, current.index[reach] if reach < last else self._end) > MAX_SKIPPED
 
     def count(self) -> int:
         """How many keys were live."""

@@ -153,7 +153,7 @@ class RangeRead(Reading):
             if kv is not None and self.rows:
                 self._source = iter((kv,))
             return
-        past = PastRange(keyspace, start, end, request.revision, is_paged=self._read_limit < ALL_ROWS)
+        past = PastRange(keyspace, start, end, request.revision, ALL_ROWS if self._reverse else self._read_limit)
         if not past.scans and past.advance(ALL_ROWS):
             self._start_past(past)
         else:

@@ -1,7 +1,10 @@
 """Format 3: pointers, blob files, the migration, and costs that must not grow with the store."""
 
+import errno
+import os
 import shutil
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from unittest.mock import Mock
 
@@ -15,6 +18,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
+from tests.damage.faults import flip
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
 
 SIZE = 3000
@@ -41,21 +45,20 @@ def fill(store, numbers, size=SIZE):
     store.commit()
 
 
-def reclaim(store, free_bytes=1 << 40):
-    """Runs a Reclaimer until it has nothing to do; returns its logger."""
+def reclaim(store):
+    """Runs a Reclaimer until it has nothing to do; returns the errors that it logged."""
 
     def run_aside(_name, work):
         work()
         return Mock(is_alive=lambda: False)
 
-    host, logger = Mock(run_aside=run_aside, free_bytes=lambda: free_bytes), Mock()
+    host, logger = Mock(run_aside=run_aside), Mock()
     running = reclaimer.Reclaimer(store.store, host, logger)
     for now in range(50):
         host.now = lambda now=now: now
-        running.tick(now)
+        running.tick(now, is_verified=True)
         running.run()
-    assert not logger.error.called
-    return logger
+    return " ".join(call.kwargs["error"] for call in logger.error.call_args_list)
 
 
 def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
@@ -65,7 +68,7 @@ def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
     in_use = store.store.keyspace.history_bytes
     store.store.migration.begin(has_keys=True)
     store.commit()
-    reclaim(store)
+    assert not reclaim(store)
     assert not store.store.migration.in_progress
     assert 200 * SIZE < store.database.blob_usage.size_bytes < store.database.size_bytes < 1.1 * 200 * SIZE
     store.reopen()
@@ -89,7 +92,7 @@ def test_the_migration_resumes_after_a_crash_at_every_step(store, tmp_path, monk
         if copy.database.format < 3:  # the WAL replays the entry
             copy.store.migration.begin(has_keys=True)
             copy.commit()
-        reclaim(copy)
+        assert not reclaim(copy)
         assert (copy.get(*ALL), copy.get(*ALL, revision=13), copy.hash_kv()) == expected
         assert sum(stored[0] == POINTER for _, stored in copy.database.table(CURRENT)) == 10
         assert not copy.store.migration.in_progress
@@ -133,18 +136,30 @@ def test_previous_values_are_loaded_on_demand(migrated):
     assert events[1][1][0][3] == events[0][1][0][2]
 
 
-def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, monkeypatch):
+@pytest.fixture
+def with_garbage(migrated, monkeypatch):
     monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
     for survivor in range(8):
         fill(migrated, [100 + survivor, *range(20)])
         migrated.database.flush()
     migrated.compact(migrated.revision)
     migrated.delete_compacted()
-    migrated.database.defragment(0.0)
+
+
+def test_a_damaged_file_is_not_rewritten_so_that_writes_continue(migrated, with_garbage):
+    oldest = min(migrated.path.glob("*.blob"))
+    flip(oldest, 1000)
+    assert oldest.name in reclaim(migrated)
+    fill(migrated, [1])
+
+
+def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, with_garbage, monkeypatch):
     expected = migrated.get(*ALL)
-    assert reclaim(migrated, free_bytes=0).warn.called
-    assert migrated.database.blob_usage.garbage_bytes > 140 * SIZE
-    reclaim(migrated)
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.EDQUOT, "Disk quota exceeded")))
+        assert "Disk quota exceeded" in reclaim(migrated)
+    assert migrated.database.size_bytes > 160 * SIZE
+    assert not reclaim(migrated)
     assert migrated.database.size_bytes < 2 * 28 * SIZE
     migrated.database.defragment()
     assert (migrated.database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
@@ -158,10 +173,19 @@ def test_many_small_blob_files_are_merged():
 def test_close_during_a_defragmentation_loses_nothing(migrated):
     fill(migrated, range(10))
     expected = migrated.get(*ALL)
-    lock = migrated.database._rewriting
-    lock.acquire()
-    threading.Timer(0.1, lock.release).start()
-    migrated.reopen()
+    database, began = migrated.database, threading.Event()
+
+    def rewrite():
+        for _ in range(10_000):
+            database.defragment()
+            began.set()
+
+    with ThreadPoolExecutor(1) as pool:
+        rewriting = pool.submit(rewrite)
+        assert began.wait(30)
+        migrated.reopen()
+        with pytest.raises(Exception, match=r"Shutdown in progress|already closed"):
+            rewriting.result()
     assert migrated.get(*ALL) == expected
 
 
@@ -210,6 +234,22 @@ def test_pages_under_writes_show_one_revision_and_read_history_once(migrated, se
     retained.expire(0)
     retained.expire(deltas.IDLE_S)
     assert retained.get(start, None, at).rows_read == 0
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_page_is_read_in_slices_across_many_newer_keys(migrated, is_committed, monkeypatch):
+    monkeypatch.setattr(past, "MAX_SKIPPED", 20)
+    fill(migrated, [0, *range(500, 510)], 1)
+    at = migrated.revision
+    for number in range(1, 100):
+        migrated.put(b"%04d" % number)
+    if is_committed:
+        migrated.commit()
+    reading = migrated.store.begin_range(
+        RangeRequest(key=b"0", range_end=b"1", revision=at, limit=2).SerializeToString()
+    )
+    assert reading.step(10) is None
+    assert [kv.key for kv in RangeResponse.FromString(finish(reading, 10)).kvs] == [b"0000", b"0500"]
 
 
 @pytest.mark.parametrize("hashes", [False, True])

@@ -1,0 +1,47 @@
+"""Iterators over the rows of the database."""
+
+from collections.abc import Callable, Iterable, Iterator
+
+from rocksdict import RdictIter
+
+
+class Seeker:
+    """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error."""
+
+    __slots__ = ("_check", "_rows", "key", "next", "prev", "seek", "seek_for_prev", "value")
+
+    def __init__(self, rows: RdictIter, check: Callable[[RdictIter], None]) -> None:
+        self._rows = rows
+        self._check = check
+        self.seek, self.seek_for_prev = rows.seek, rows.seek_for_prev
+        self.next, self.prev = rows.next, rows.prev
+        self.key, self.value = rows.key, rows.value
+
+    def valid(self) -> bool:
+        """Whether the iterator is at a row."""
+        if self._rows.valid():
+            return True
+        self._check(self._rows)
+        return False
+
+
+def overlay(
+    rows: Iterable[tuple[bytes, bytes]], changed: Iterable[tuple[bytes, bytes | None]], *, back: bool = False
+) -> Iterator[tuple[bytes, bytes]]:
+    """`rows` with `changed` laid over them, both sorted (`back`: downwards); None in `changed` takes a row away."""
+    changes = iter(changed)
+    change = next(changes, None)
+    for item in rows:
+        while change is not None and (change[0] >= item[0] if back else change[0] <= item[0]):
+            hides = change[0] == item[0]
+            if change[1] is not None:
+                yield change[0], change[1]
+            change = next(changes, None)
+            if hides:
+                break
+        else:
+            yield item
+    while change is not None:
+        if change[1] is not None:
+            yield change[0], change[1]
+        change = next(changes, None)
