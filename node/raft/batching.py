@@ -4,7 +4,8 @@ An entry costs every member messages, a WAL sync and wake-ups, almost regardless
 
 - for the commit of the entry in flight, if the quorum is near. Over slow links entries are pipelined instead.
 - after that commit, for the next requests of that entry's clients, but only while the leader is short of CPU. Then the
-  saved work shortens latency by more than the delay adds. A single sequential client never waits.
+  saved work shortens latency by more than the delay adds. A single sequential client never waits, nor do the clients
+  of a single member: its front process has already gathered their requests.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class Batching:
         self._proposed_at = 0.0
         self._requests = 0
         self._timer: Timer | None = None
+        self._earlier_origins: set[int] = set()
         self.origins: set[int] = set()
         """The members whose clients wait for the last entry."""
 
@@ -58,7 +60,7 @@ class Batching:
         self._index = index
         self._proposed_at = self._now()
         self._requests = 0
-        self.origins = set()
+        self._earlier_origins, self.origins = self.origins, set()
         for proposal in proposals:
             for batch in batches(proposal.data):
                 self._requests += batch.size
@@ -74,7 +76,8 @@ class Batching:
         self._index = 0
         if held:
             self._requests += _count(held)
-        if self._requests > 1 and self._call_later is not None and self._is_cpu_short():
+        is_spread = self._requests > 1 and len(self.origins | self._earlier_origins) > 1
+        if is_spread and self._call_later is not None and self._is_cpu_short():
             delay_s = min(LINGER_COMMITS * (self._now() - self._proposed_at), MAX_LINGER_S)
             self._timer = self._call_later(delay_s, self._expire)
 

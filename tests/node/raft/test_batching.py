@@ -6,11 +6,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.node.links.frames import HEADER_BYTES
+from kvorum.node.links.requests import pack_batch
 from kvorum.node.raft import batching, leadership, writer
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.proposals import Held, Proposals
-from tests.node.apply.shell import MonotonicClock
+from tests.node.apply.entries import MEMBER
+from tests.node.apply.shell import FRONT, MonotonicClock
 from tests.node.raft.driver_group import A, B, C, Group, data, proposal
 
 
@@ -68,9 +70,10 @@ def held(count, size_bytes=1):
     return proposals
 
 
-def committed(requests, *, is_cpu_short=True):
+def committed(requests, *, is_cpu_short=True, earlier_origin=B):
     clock, call_later, wake = MonotonicClock(), Mock(), Mock()
     policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
+    policy.on_proposed(4, [Held(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
     policy.on_proposed(5, list(held(requests)))
     clock.now_s += 1
     policy.on_commit(5, held(0))
@@ -91,6 +94,11 @@ def committed(requests, *, is_cpu_short=True):
 def test_only_a_leader_short_of_cpu_waits_for_the_last_entrys_clients(before, is_cpu_short, waiting, waits):
     policy, _, _ = committed(before, is_cpu_short=is_cpu_short)
     assert policy.must_wait(5, waiting) == waits
+
+
+def test_the_clients_of_a_single_member_are_not_awaited():
+    policy, _, _ = committed(4, earlier_origin=MEMBER)
+    assert not policy.must_wait(5, held(1))
 
 
 def test_the_wait_for_clients_is_limited():
