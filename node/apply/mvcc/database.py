@@ -13,12 +13,11 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import chain
 from math import ceil, inf
 from operator import itemgetter
 from pathlib import Path
 from struct import Struct
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from rocksdict import (
     BottommostLevelCompaction,
@@ -52,9 +51,6 @@ take it back, until something is used that the older does not know.
 _MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
 
 _PARALLEL_ROWS: Final = 120
-
-_T = TypeVar("_T")
-_FIRST: Final = itemgetter(0)
 
 _BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 _BLOB_GC: Final = "enable_blob_garbage_collection"
@@ -233,7 +229,7 @@ class Database:
         if self.pending and any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))
         options = _up_to(end)
-        return self._column(self._db.iter(options), "value", start, options)
+        return self._column(self._db.iter(options), RdictIter.value, start, options)
 
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, from the last row to the first."""
@@ -253,7 +249,7 @@ class Database:
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """The committed rows of [start, end), without values: 0.2 us a row."""
         options = _up_to(end)
-        return self._column(self._db.iter(options), "key", start, options)
+        return self._column(self._db.iter(options), RdictIter.key, start, options)
 
     def verify(self, start: bytes = b"", end: bytes = ROWS_END) -> None:
         """Read [start, end), which checks the checksum of every block."""
@@ -269,21 +265,19 @@ class Database:
 
     def _items(self, rows: RdictIter, start: bytes, _options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         rows.seek(start)
-        items = zip(iter(rows.key, None), iter(rows.value, None), strict=False)
-        return self._advancing(items, rows, _options)
-
-    def _column(self, rows: RdictIter, column: str, start: bytes, _options: ReadOptions) -> Iterator[bytes]:
-        rows.seek(start)
-        return self._advancing(iter(getattr(rows, column), None), rows, _options)
-
-    def _advancing(self, read: Iterator[_T], rows: RdictIter, options: ReadOptions) -> Iterator[_T]:
-        """Calls `rows.next` after each item of `read`, without a Python frame for each row."""
-        items = map(_FIRST, zip(read, iter(rows.next, True), strict=False))
-        return chain(items, self._checked_end(rows, options))
-
-    def _checked_end(self, rows: RdictIter, _options: ReadOptions) -> Iterator[Any]:
+        while (row := rows.key()) is not None:
+            yield row, rows.value()
+            rows.next()
         self._check(rows)
-        yield from ()
+
+    def _column(
+        self, rows: RdictIter, read: Callable[[RdictIter], bytes | None], start: bytes, _options: ReadOptions
+    ) -> Iterator[bytes]:
+        rows.seek(start)
+        while (found := read(rows)) is not None:
+            yield found
+            rows.next()
+        self._check(rows)
 
     def _items_back(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         rows.seek_for_prev(end)  # rocksdict's bounds do not work downwards

@@ -29,6 +29,11 @@ def pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
     return _HEAD.pack(POINTER, _HEAD_BYTES - 2, history_row, kv_bytes) + without_value
 
 
+def has_pointer(rows: list[bytes]) -> bool:
+    """Whether any of these stored rows is one."""
+    return bool(rows) and max(rows)[0] == POINTER
+
+
 def size_of(stored: bytes) -> int:
     """The size of the KeyValue."""
     return _HEAD.unpack_from(stored)[3] if stored[0] == POINTER else len(stored)

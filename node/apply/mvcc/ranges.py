@@ -5,16 +5,17 @@ The steps are the API's (behaviour.md R12): read, filter, sort, cut to the limit
 
 from collections.abc import Callable, Iterator
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
+from kvorum.node.apply.mvcc.database import View
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, strip_value, varint
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions
-from kvorum.node.apply.mvcc.pointers import metadata
+from kvorum.node.apply.mvcc.pointers import has_pointer, load_all, metadata
 from kvorum.node.apply.mvcc.reading import WHOLE_BYTES, Reading
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -29,6 +30,8 @@ _CHUNK_ROWS: Final = 100
 _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to so many rows each is looked up alone, for the cache; above, one scan is cheaper (5 us, then 0.2 us a row).
 _LOOK_UPS: Final = 2
+
+_KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 
 ALL_ROWS: Final = 1 << 62
 
@@ -86,6 +89,7 @@ class RangeRead(Reading):
         "_sorted",
         "_sorted_chunks",
         "_source",
+        "_view",
         "rows",
     )
 
@@ -106,6 +110,7 @@ class RangeRead(Reading):
         self._output_rows = self._output_bytes = 0
         self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
+        self._view: View | None = None  # set while the source may yield pointers
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
         self._sort_key = None if request.sort_target == _KEY else SORT_KEYS[request.sort_target]
         self._reverse = request.sort_order == _DESCEND
@@ -142,7 +147,14 @@ class RangeRead(Reading):
             stored = reversed(found) if back else iter(found)
         else:
             stored = current.scan(first, last, back=back)
-        self._source = key_values(keyspace, self._request, stored)
+        self._set_source(stored)
+
+    def _set_source(self, stored: Iterator[bytes]) -> None:
+        if self._request.keys_only:
+            self._source = key_values(self._keyspace, self._request, stored)
+        else:  # most ranges have no pointer, and to check a chunk is cheaper than to check each row
+            self._source = stored
+            self._view = View(self._keyspace.database)
 
     def _open_past(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
         request = self._request
@@ -166,7 +178,7 @@ class RangeRead(Reading):
         self.rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if self.rows:
             stored = past.stored(self.rows, back=self._reverse and self._sort_key is None)
-            self._source = key_values(self._keyspace, self._request, stored)
+            self._set_source(stored)
 
     @property
     def expected_bytes(self) -> int:
@@ -220,6 +232,11 @@ class RangeRead(Reading):
             if chunk_rows > rows:
                 chunk_rows = rows
             kvs += islice(self._source, chunk_rows - len(kvs))
+            if self._view is not None and has_pointer(kvs):
+                self._source = load_all(chain(kvs, self._source), self._view)
+                self._view = None
+                self._chunk_rows = 0
+                continue
             rows -= len(kvs)
             chunk_bytes = sum(map(len, kvs))
             slice_bytes += chunk_bytes
@@ -289,7 +306,8 @@ class RangeRead(Reading):
         parts = self._parts
         for kv in kvs:
             size = len(kv)
-            parts += (b"\x12", VARINT[size] if size < SHORT else varint(size), kv)
+            parts.append(_KV_FIELD[size] if size < SHORT else b"\x12" + varint(size))
+            parts.append(kv)
         self._loose_bytes += size_bytes
         if self._loose_bytes >= _PIECE_BYTES:
             self._joined.append(b"".join(parts))
