@@ -5,7 +5,7 @@ An entry costs every member messages, a WAL sync and wake-ups, almost regardless
 - for the commit of the entry in flight, if the quorum is near. Over slow links entries are pipelined instead.
 - after that commit, for the next requests of that entry's clients, but only while the leader is short of CPU. Then the
   saved work shortens latency by more than the delay adds. A single sequential client never waits, nor do the clients
-  of a single member: its front process has already gathered their requests.
+  of a single member: they get their responses together, so their next requests arrive together.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from kvorum.node.raft.proposals import Held, Proposals
 from kvorum.timers import CallLater, Timer
 
 IN_FLIGHT_S: Final = 0.02
-"""Proposals do not wait behind an older entry. This is checked at each event and tick."""
+"""Proposals do not wait behind an older entry."""
+
+MIN_TIMER_S: Final = 0.001
 
 FULL_BYTES: Final = 512 << 10
 """A batch of this size never waits."""
@@ -51,6 +53,7 @@ class Batching:
         self._proposed_at = 0.0
         self._requests = 0
         self._timer: Timer | None = None
+        self._will_recheck = False
         self._earlier_origins: set[int] = set()
         self.origins: set[int] = set()
         """The members whose clients wait for the last entry."""
@@ -87,8 +90,18 @@ class Batching:
         if held.held_bytes >= FULL_BYTES:
             return False
         if self._index:
-            return self._now() - self._proposed_at < IN_FLIGHT_S and self._is_quorum_near()
+            left_s = self._proposed_at + IN_FLIGHT_S - self._now()
+            if left_s <= 0 or not self._is_quorum_near():
+                return False
+            if not self._will_recheck and self._call_later is not None:
+                self._will_recheck = True  # never cancelled: one timer serves many entries
+                self._call_later(max(left_s, MIN_TIMER_S), self._recheck)
+            return True
         return self._timer is not None and _count(held) < min(self._requests, ENOUGH_REQUESTS)
+
+    def _recheck(self) -> None:
+        self._will_recheck = False
+        self._wake()
 
     def _expire(self) -> None:
         self._timer = None

@@ -317,6 +317,7 @@ class Driver:
     def on_unreachable(self, member: int) -> None:
         """What was sent last to `member` may be lost."""
         if self._node is not None:
+            self._leadership.forget_distance()
             self._node.report_unreachable(member)
             self._work_soon()
 
@@ -574,7 +575,9 @@ class Driver:
         node = self._node
         if node is None or not self._hands_over:
             return False
-        return node.lead_transferee != NOBODY if node.leads else node.lead == NOBODY or self._proposer.holds_any
+        if node.leads:
+            return node.lead_transferee != NOBODY
+        return node.lead == NOBODY or self._proposer.holds_any or bool(self._proposed)
 
     def _snapshot_recorded(self, snapshot: Snapshot) -> None:
         """The log begins behind the snapshot from now on, and so must everything else."""

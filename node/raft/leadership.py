@@ -64,6 +64,10 @@ class Leadership:
         """Whether the network round trip from this leader to a quorum is short."""
         return self._now() < self._near_until
 
+    def forget_distance(self) -> None:
+        """The quorum may consist of other members now."""
+        self._near_until = 0.0
+
     def must_ask(self, node: RawNode) -> bool:
         """Whether it is not known yet how far this member must catch up, though there is a leader to ask."""
         return self._catch_up_to is None and node.lead != NOBODY and not self._asked

@@ -9,7 +9,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.log import Logger
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import batches, is_urgent
+from kvorum.node.links.requests import BATCH, RECORD, Op, batches, is_urgent
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NOBODY, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
@@ -95,6 +95,8 @@ class Proposer:
             # What apply asks for of its own is right under this leader only: the next may have renewed the lease.
             self._hold([batch for batch in fresh if batch.sender != Process.APPLY])
             return False
+        if not node.leads:
+            fresh = [batch for batch in fresh if not _is_leader_only(batch)]
         if self._must_wait(node):
             self._hold(fresh)
             return False
@@ -162,3 +164,8 @@ class Proposer:
             if held.sender:
                 for batch in batches(held.data):
                     self._answer_refused(held.sender, batch.first_sequence, batch.size, status)
+
+
+def _is_leader_only(batch: Held) -> bool:
+    """Apply decides revokes, checkpoints and compactions as the leader; only an alarm may be forwarded to another."""
+    return batch.sender == Process.APPLY and RECORD.unpack_from(batch.data, BATCH.size)[1] != Op.ALARM

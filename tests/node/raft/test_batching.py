@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.node.links.frames import HEADER_BYTES
-from kvorum.node.links.requests import pack_batch
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack, unpack
+from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.raft import batching, leadership, writer
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.cpu_pressure import CpuPressure
@@ -61,6 +61,46 @@ def test_a_tick_never_records_a_commit_index_over_an_entry_that_is_being_replace
     monkeypatch.setattr(wal, "append", Mock(wraps=wal.append))
     driver.tick()
     assert wal.append.call_args_list[0].args[0] == entries
+
+
+def test_the_wait_behind_an_entry_ends_by_a_timer_or_the_loss_of_a_follower(group):
+    leader, call_later = group.elect(A), Mock()
+    leader.driver._batching._call_later = call_later
+    for number in (1, 2):
+        leader.propose(proposal(first=number))
+    assert leader.driver._proposer.holds_any
+    delay_s, recheck = call_later.call_args.args
+    assert delay_s == pytest.approx(batching.IN_FLIGHT_S)
+    group.clock.now_s += 2 * delay_s
+    recheck()
+    assert not leader.driver._proposer.holds_any
+    leader.propose(proposal(first=3))
+    assert leader.driver._proposer.holds_any
+    leader.driver.on_unreachable(B)
+    assert not leader.driver._proposer.holds_any
+
+
+@pytest.mark.parametrize("op", [Op.LEASE_REVOKE, Op.ALARM])
+def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
+    deposed, scheduled = group.elect(A), []
+    group.network.cut = {A}
+    for _ in range(100):
+        group.clock.now_s += 0.1
+        for member in (B, C):
+            group[member].driver.tick()
+        group.settle()
+    successor = next(member for member in (B, C) if group[member].driver.leads)
+    group.network.cut = set()
+    deposed.driver._work()
+    deposed.driver._call_soon = scheduled.append
+    own = pack_batch(Process.APPLY, A, 1, 1, [pack_record(op, b"")])
+    deposed.propose(unpack(pack(Process.APPLY, Kind.PROPOSALS, 0, own)))
+    deposed.driver.on_messages(
+        successor, [Message(MessageType.HEARTBEAT, A, successor, group[successor].driver.standing[0])]
+    )
+    scheduled.pop()()
+    group.settle()
+    assert data(group[successor].entries()) == ([own] if op is Op.ALARM else [])
 
 
 def held(count, size_bytes=1):
