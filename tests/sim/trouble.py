@@ -59,7 +59,9 @@ class Trouble:
         ]
         self._kinds = shape.sample(everything, shape.randint(3, len(everything)))
         self._theme = theme
-        if theme is Theme.DISKS:
+        if theme is Theme.DISKS and shape.random() < 0.5:
+            self._kinds = [self._failing_disk, self._failing_disk, self._crash, self._crash_all]
+        elif theme is Theme.DISKS:
             self._kinds = [self._failing_disk]
             self._every_s = 1.0
             cluster.restarts_after_log_failure = True
