@@ -21,7 +21,7 @@ BDP_PING: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 first DATA after each ACK, so immediate ACKs cost both sides a wakeup, a read and a write per response. The server
 therefore delays this ACK for BDP_DELAY_S, unless output is queued or BDP_SAMPLE_BYTES have been sent."""
 
-BDP_DELAY_S: Final = 5.0
+BDP_DELAY_S: Final = 1.0
 BDP_SAMPLE_BYTES: Final = 128 << 10
 """The client sets its windows to twice the bytes that it received before the ACK."""
 
