@@ -1,4 +1,4 @@
-"""Whether the raft process competes for a CPU, according to the scheduler's statistics."""
+"""Whether this process competes for a CPU, according to the scheduler's statistics."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,9 +1,16 @@
 """The byte-level reader of guarded puts agrees with protobuf."""
 
 from random import Random
+from unittest.mock import Mock
 
+import pytest
+
+from kvorum.errors import ApiError
+from kvorum.node.apply.auth.guard import Guard
+from kvorum.node.apply.auth.permissions import Permission, Rights
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import Compare, TxnRequest
 
 
@@ -48,3 +55,15 @@ def test_whatever_is_recognised_is_that_valid_request():
 def test_negative_numbers_need_the_parser():
     assert guarded_put(guarded(b"k", -1, b"v").SerializeToString()) is None
     assert guarded_put(guarded(b"k", 1, b"v", -7).SerializeToString()) is None
+
+
+def test_it_needs_read_and_write_permission_and_access_to_the_keys_of_its_lease():
+    def check(permission, key=b"k", lease=0):
+        rights = Rights(False, [Permission(permType=permission, key=b"k")])
+        guard = Guard(Mock(rights=lambda _user: rights), Mock(has_keys_within=lambda *_: False))
+        guard.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
+
+    check("READWRITE")
+    for denied in (("READ",), ("WRITE",), ("READWRITE", b"other"), ("READWRITE", b"k", 7)):
+        with pytest.raises(ApiError, match="permission denied"):
+            check(*denied)

@@ -66,9 +66,6 @@ class GuardedContext(ssl.SSLContext):
         session = super().wrap_bio(incoming, outgoing, *rest, **more)
         assert isinstance(session, GuardedSession)
         session.outgoing = outgoing
-        # SSLObject's methods only forward to these, at the cost of a Python call per TLS record.
-        native = session._sslobj  # type: ignore[attr-defined]
-        vars(session).update(read=native.read, write=native.write, pending=native.pending)
         return session
 
 

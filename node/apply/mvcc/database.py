@@ -203,7 +203,7 @@ class Database:
 
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
         """The values of many rows, in order. In key order and close together they cost 1.3 us each, not 3.8."""
-        get = cast(Callable[[list[bytes]], list[bytes | None]], self._db.get)
+        get = cast("Callable[[list[bytes]], list[bytes | None]]", self._db.get)
         try:
             if len(rows) < _PARALLEL_ROWS:
                 values = get(rows)

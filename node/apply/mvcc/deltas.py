@@ -69,9 +69,8 @@ class Delta:
 
     def growth(self, start: bytes) -> int:
         """How many more keys from `start` on are live now than then."""
-        created: int = len(self._created) - self._created.bisect_left(start)
         deleted: int = len(self._deleted) - self._deleted.bisect_left(start)
-        return created - deleted
+        return self.creations(start, None) - deleted
 
     def creations(self, start: bytes, end: bytes | None) -> int:
         """How many keys of [start, end) were created since."""
