@@ -317,7 +317,7 @@ class Driver:
     def on_unreachable(self, member: int) -> None:
         """What was sent last to `member` may be lost."""
         if self._node is not None:
-            self._leadership.forget_distance()
+            self._leadership.on_unreachable(member)
             self._node.report_unreachable(member)
             self._work_soon()
 

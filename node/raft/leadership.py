@@ -59,14 +59,19 @@ class Leadership:
         """Apply may answer reads on a grant."""
         self.leaders_seen = 0
         self._near_until = 0.0
+        self._outage_until: dict[int, float] = {}
 
     def is_quorum_near(self) -> bool:
         """Whether the network round trip from this leader to a quorum is short."""
         return self._now() < self._near_until
 
-    def forget_distance(self) -> None:
-        """The quorum may consist of other members now."""
-        self._near_until = 0.0
+    def on_unreachable(self, member: int) -> None:
+        """The quorum may consist of other members now. A member that stays down is reported at every heartbeat, and
+        only the first report is news."""
+        now = self._now()
+        if now >= self._outage_until.get(member, now):
+            self._near_until = 0.0
+        self._outage_until[member] = now + self._lease_s
 
     def must_ask(self, node: RawNode) -> bool:
         """Whether it is not known yet how far this member must catch up, though there is a leader to ask."""

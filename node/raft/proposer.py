@@ -101,7 +101,7 @@ class Proposer:
             self._hold(fresh)
             return False
         if held:
-            fresh = [batch for batch in held.take(self._now()) if node.leads or batch.sender != Process.APPLY] + fresh
+            fresh = [batch for batch in held.take(self._now()) if node.leads or not _is_leader_only(batch)] + fresh
         backlog_bytes = self._delivery.backlog_bytes
         if node.leads and backlog_bytes > MAX_BACKLOG_BYTES:
             urgent = [batch for batch in fresh if is_urgent(batch.data) and backlog_bytes < 2 * MAX_BACKLOG_BYTES]

@@ -87,6 +87,9 @@ func list() {
 	for {
 		page := must(db.Get(ctx, from, v3.WithRange(v3.GetPrefixRangeEnd(prefix)), v3.WithLimit(500), v3.WithRev(revision)))
 		check(int(page.Count) == *keys-seen, "count of a page")
+		for _, kv := range page.Kvs {
+			check(len(kv.Value) == *size, "value in a page")
+		}
 		if seen += len(page.Kvs); !page.More {
 			check(seen == *keys, "length of a list")
 			return
@@ -104,6 +107,7 @@ func follow(from int64, count int) {
 	for reply := range db.Watch(v3.WithRequireLeader(ctx), prefix, v3.WithPrefix(), v3.WithPrevKV(), v3.WithRev(from)) {
 		for _, event := range must(reply.Events, reply.Err()) {
 			check(event.Kv.ModRevision == from && event.PrevKv != nil, "event")
+			check(len(event.Kv.Value) == *size && len(event.PrevKv.Value) == *size, "values of an event")
 			from++
 		}
 		if from >= end {

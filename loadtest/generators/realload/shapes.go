@@ -28,7 +28,10 @@ var shapes = map[string]func(){
 // update writes a key that no other client writes.
 func update(client, _ int) { write(rand.Intn(*keys / *clients)**clients + client) }
 
-func get(_, _ int) { check(len(must(db.Get(ctx, key(rand.Intn(*keys)))).Kvs) == 1, "get") }
+func get(_, _ int) {
+	found := must(db.Get(ctx, key(rand.Intn(*keys)))).Kvs
+	check(len(found) == 1 && len(found[0].Value) == *size, "get")
+}
 
 // register is the life of a service registration, in four calls.
 func register(_, n int) {

@@ -421,7 +421,7 @@ class Database:
 
     def check_space(self, size_bytes: int) -> None:
         """Raise a database error unless new files of this size fit, with a margin for concurrent writes."""
-        check_space(self._path, size_bytes + self.unflushed_bytes)
+        check_space(self._path, size_bytes, self.unflushed_bytes)
 
     def _raise_if_closing(self) -> None:
         if self._is_closing:

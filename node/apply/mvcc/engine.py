@@ -46,6 +46,8 @@ def _options(*, create: bool) -> Options:
     options.set_min_blob_size(LARGE_BYTES)
     options.set_blob_file_size(BLOB_FILE_BYTES)
     options.set_max_open_files(800)
+    # RocksDB reads blobs one at a time, so scans with a cold page cache depend on the kernel's read-ahead.
+    options.set_advise_random_on_open(False)
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(4 * MIB)
     options.set_max_manifest_file_size(4 * MIB)
@@ -87,14 +89,13 @@ def listed_blob_files(db: Rdict) -> dict[str, int]:
     return {f"{int(number):06}.blob": int(total) - int(garbage) for number, total, garbage in found}
 
 
-def check_space(path: str, size_bytes: int) -> None:
+def check_space(path: str, size_bytes: int, unflushed_bytes: int) -> None:
     """Raises a database error unless so much fits in the directory. Only an allocation reveals a user's quota."""
+    needed_bytes = size_bytes + 2 * (unflushed_bytes + RESERVE_BYTES)  # twice the threshold of the NOSPACE alarm
     try:
-        if shutil.disk_usage(path).free < size_bytes + RESERVE_BYTES:
+        if shutil.disk_usage(path).free < needed_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         with TemporaryFile(dir=path) as file:
             os.posix_fallocate(file.fileno(), 0, size_bytes + 1)
     except OSError as error:
-        raise Exception(
-            f"IO error: {error.strerror}: rewriting {path} needs {size_bytes + RESERVE_BYTES} bytes"
-        ) from error
+        raise Exception(f"IO error: {error.strerror}: rewriting {path} needs {needed_bytes} bytes") from error

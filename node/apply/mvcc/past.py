@@ -141,13 +141,13 @@ def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
 class PastRange:
     """[start, end) at revision `at`. Call `advance` until it is ready, then `count` and `stored` before any write."""
 
-    def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, limit: int) -> None:
-        """Only the first `limit` keys will be read."""
+    def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, limit: int, page: int) -> None:
+        """Only the first `limit` keys will be read. `page` is the number of keys in one response."""
         self._limit = limit
         self._keyspace = keyspace
         self._start, self._end, self._at = start, None if end is None else max(start, end), at
         first, last = keyspace.current.ranks(start, end)
-        is_paged = limit < last - first
+        is_paged = page < last - first
         budget = BACK_ROWS + BACK_ROWS * (last - first) // (_PAGED_KEYS_PER_BUDGET if is_paged else _KEYS_PER_BUDGET)
         self._delta = keyspace.deltas.get(start, end, at)
         self._give_up_at = self._delta.rows_read + budget

@@ -165,7 +165,8 @@ class RangeRead(Reading):
             if kv is not None and self.rows:
                 self._source = iter((kv,))
             return
-        past = PastRange(keyspace, start, end, request.revision, ALL_ROWS if self._reverse else self._read_limit)
+        page = self._read_limit
+        past = PastRange(keyspace, start, end, request.revision, ALL_ROWS if self._reverse else page, page)
         if not past.scans and past.advance(ALL_ROWS):
             self._start_past(past)
         else:

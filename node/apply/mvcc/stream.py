@@ -143,7 +143,7 @@ class RangeStream:
         if self._past is None:
             if self._at < keyspace.compacted_revision:
                 raise ApiError(errors.COMPACTED)
-            self._past = PastRange(keyspace, self._start, self._end, self._at, ALL_ROWS)
+            self._past = PastRange(keyspace, self._start, self._end, self._at, ALL_ROWS, rows)
         if not self._past.advance(rows):
             return False
         self._counted(self._past.count())

@@ -80,6 +80,19 @@ def test_the_wait_behind_an_entry_ends_by_a_timer_or_the_loss_of_a_follower(grou
     assert not leader.driver._proposer.holds_any
 
 
+def test_batching_resumes_while_a_follower_stays_down(group):
+    driver = group.elect(A).driver
+    group.network.cut = {B}
+    near = []
+    for _ in range(20):
+        driver.on_unreachable(B)
+        near.append(driver._leadership.is_quorum_near())
+        group.clock.now_s += 0.1
+        driver.tick()
+        group.settle()
+    assert near == [False] + 19 * [True]
+
+
 @pytest.mark.parametrize("op", [Op.LEASE_REVOKE, Op.ALARM])
 def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
     deposed, scheduled = group.elect(A), []

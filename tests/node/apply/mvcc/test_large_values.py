@@ -14,6 +14,7 @@ from kvorum.node.apply.maintenance import reclaimer
 from kvorum.node.apply.mvcc import compaction, deltas, migration, past
 from kvorum.node.apply.mvcc import store as store_module
 from kvorum.node.apply.mvcc.database import BlobUsage
+from kvorum.node.apply.mvcc.engine import check_space
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
@@ -163,6 +164,13 @@ def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, with
     assert migrated.database.size_bytes < 2 * 28 * SIZE
     migrated.database.defragment()
     assert (migrated.database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+
+
+def test_a_rewrite_that_would_come_close_to_the_nospace_alarm_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=80 << 20))
+    check_space(str(tmp_path), 1 << 20, 10 << 20)
+    with pytest.raises(Exception, match="No space left"):
+        check_space(str(tmp_path), 1 << 20, 60 << 20)
 
 
 def test_many_small_blob_files_are_merged():
