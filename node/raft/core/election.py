@@ -124,7 +124,13 @@ def step_vote(raft: Raft, message: Message) -> None:
 def refuse(raft: Raft, message: Message, response: MessageType) -> None:
     """Refuse a vote, in our own term: if it is higher, the asker learns of it."""
     raft.info(f"{_judging(raft)} rejected {_request(message, 'from')} at term {raft.term}")
-    raft.respond(response, message.sender, raft.term, reject=True)
+    rejection = Message(response, message.sender, raft.id, raft.term, reject=True)
+    if raft.id not in raft.tracker.progress:
+        # A removed member cannot lead. If its log is longer than that of a candidate which has not learned of the
+        # removal, there would never be a leader. So it reports its last committed entry.
+        rejection.commit = raft.raft_log.committed
+        rejection.log_term = raft.raft_log.term_of(rejection.commit) or 0
+    raft.messages_after_append.append(rejection)
 
 
 def _judging(raft: Raft) -> str:
@@ -144,8 +150,10 @@ def step(raft: Raft, message: Message) -> None:
     type_ = message.type
     match type_:
         case MessageType.VOTE_RESP | MessageType.PRE_VOTE_RESP:
+            if message.reject and raft.raft_log.maybe_commit(message.log_term, message.commit):
+                raft.become_follower(raft.term, NOBODY)  # the configuration may change; see `refuse`
             # In the same term there may still be answers to the pre-vote before this campaign.
-            if (type_ is MessageType.PRE_VOTE_RESP) == (raft.role is Role.PRE_CANDIDATE):
+            elif (type_ is MessageType.PRE_VOTE_RESP) == (raft.role is Role.PRE_CANDIDATE):
                 _count(raft, message)
         case MessageType.PROP:
             raft.info(f"{raft.id:x} no leader at term {raft.term}; dropping proposal")

@@ -7,7 +7,16 @@ from random import Random
 import pytest
 
 from kvorum.node.links.requests import Op
-from kvorum.node.raft.core import EntryType, Message, MessageType
+from kvorum.node.raft.core import (
+    ConfState,
+    EntryType,
+    MemoryStorage,
+    Message,
+    MessageType,
+    RaftConfig,
+    RawNode,
+    Snapshot,
+)
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.start import starting_state
 from kvorum.node.raft.wal.errors import LogFull
@@ -112,6 +121,25 @@ def test_of_two_voters_the_removed_one_goes_when_the_other_one_says_so(two: Grou
     assert two[B].wire.removed == {A}
     leader.driver.on_removed()
     assert "permanently removed" in leader.ended[0]
+
+
+@pytest.mark.parametrize(("survivor_term", "committed"), [(1, 2), (2, 1)])
+def test_a_removed_member_with_a_longer_log_reports_its_commit_index(survivor_term, committed):
+    """The survivor of two voters has crashed and lost its commit index. It commits only an entry that matches."""
+
+    def core(member, voters, terms, commit):
+        log = MemoryStorage()
+        log.install(Snapshot(1, 1, ConfState(voters)))
+        log.append([(term, index, EntryType.NORMAL, b"") for index, term in enumerate(terms, 2)])
+        return RawNode(RaftConfig(member, 10, 1), log, HardState(3, 0, commit), ConfState(voters), Random(1))
+
+    survivor, removed = core(A, (A, B), [survivor_term], 1), core(B, (A,), [1, 3], 2)
+    survivor.campaign()
+    for sender, receiver in ((survivor, removed), (removed, survivor)):
+        (message,) = sender.ready().messages
+        receiver.step(message)
+    assert message.reject
+    assert survivor.commit == committed
 
 
 def test_who_learns_from_a_sole_voter_tells_nobody_that_it_was_removed(two: Group) -> None:
