@@ -1,47 +1,23 @@
 """The two clients have the same names, arguments and docstrings, and what is generated is up to date."""
 
+import builtins
 import inspect
+import re
+import typing
 from pathlib import Path
 
 import pytest
 
-from kvorum.client import (
-    blocking,
-    blocking_holding,
-    blocking_leases,
-    blocking_recipes,
-    blocking_watching,
-    holding,
-    leases,
-    live,
-    meeting,
-    mirroring,
-    queues,
-    services,
-    transactions,
-    watching,
-)
-from kvorum.client.aio import AsyncClient
+import kvorum
 from ops import blocking_calls
 
 ROOT = Path(__file__).parents[3]
 
-PAIRS = (
-    (AsyncClient, blocking.Client),
-    (watching.AsyncWatch, blocking_watching.Watch),
-    (watching.AsyncWatchReplies, blocking_watching.WatchReplies),
-    (leases.AsyncLease, blocking_leases.Lease),
-    (holding.AsyncLock, blocking_holding.Lock),
-    (holding.AsyncTerm, blocking_holding.Term),
-    (live.AsyncLive, blocking_recipes.Live),
-    (meeting.AsyncBarrier, blocking_recipes.Barrier),
-    (meeting.AsyncDoubleBarrier, blocking_recipes.DoubleBarrier),
-    (queues.AsyncQueue, blocking_recipes.Queue),
-    (queues.AsyncPriorityQueue, blocking_recipes.PriorityQueue),
-    (services.AsyncService, blocking_recipes.Service),
-    (mirroring.AsyncMirror, blocking_recipes.Mirror),
-    (transactions.AsyncAttempt, blocking_recipes.Attempt),
-)
+PAIRS = [
+    (getattr(kvorum, name), getattr(kvorum, name.removeprefix("Async")))
+    for name in kvorum.__all__
+    if name.startswith("Async")
+]
 
 ASYNC_ONLY = {"fill", "when_lost", "forget", "on_lost", "commit", "step", "step_now", "within", "go_back"}
 """What the blocking ones are made of."""
@@ -68,3 +44,14 @@ def test_same_names_and_arguments(ours, theirs):
 
 def test_the_blocking_calls_are_what_the_asyncio_ones_say():
     assert ROOT.joinpath("kvorum/client/blocking_calls.py").read_text() == blocking_calls.render()
+
+
+def test_every_type_that_a_public_method_returns_is_exported():
+    returned = set()
+    for kind in filter(inspect.isclass, (getattr(kvorum, name) for name in kvorum.__all__)):
+        for name, member in inspect.getmembers_static(kind):
+            function = getattr(member, "fget", member)
+            if inspect.isfunction(function) and not name.startswith("_"):
+                returned.update(re.findall(r"(?<![.\w])[A-Z]\w+", str(function.__annotations__.get("return"))))
+    assert {"Written", "AsyncLock"} <= returned
+    assert returned - {*kvorum.__all__, *dir(typing), *dir(builtins)} == set()
