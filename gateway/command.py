@@ -8,12 +8,12 @@ from typing import NoReturn
 import click
 from click.core import ParameterSource
 
-from kvorum import go_flags
-from kvorum.endings import StartFailed, die_by
+from kvorum.cli import go_flags
+from kvorum.cli.go_flags import EXIT_FAILED, HELP, Command, CommandGroup, duration, string, strings, switch
 from kvorum.gateway.config import DEFAULT_RETRY_DELAY_S, GatewayConfig
-from kvorum.go_flags import EXIT_FAILED, HELP, Command, CommandGroup, duration, string, strings, switch
-from kvorum.listening import ListenFailed
-from kvorum.log import Logger, LogSettings
+from kvorum.net.listeners import ListenFailed
+from kvorum.runtime.exit import StartFailed, die_by
+from kvorum.telemetry.log import Logger, LogSettings
 
 
 @click.group(name="gateway", cls=CommandGroup, context_settings=HELP, options_metavar="")

@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.endings import StartFailed
 from kvorum.gateway.balance import Endpoint
+from kvorum.runtime.exit import StartFailed
 from kvorum.urls import quote, split_host_port
 
 DEFAULT_RETRY_DELAY_S: Final = 300.0

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.gateway.config import Lookup
-from kvorum.keepalive import keep_alive
+from kvorum.net.tcp_keepalive import keep_alive
 
 DIAL_TIMEOUT_S: Final = 5.0
 """For one address."""

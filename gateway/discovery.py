@@ -6,12 +6,12 @@ good.
 
 from collections.abc import Callable
 
-from kvorum.dns_services import Services, client_services
-from kvorum.endings import StartFailed
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.config import GatewayConfig
-from kvorum.log import Logger
-from kvorum.resolver import ResolveFailed
+from kvorum.net.resolver import ResolveFailed
+from kvorum.net.srv import Services, client_services
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
 
 Verify = Callable[[Endpoint], None]
 """Returns if an endpoint can be trusted; raises OSError that says why not."""

@@ -18,14 +18,14 @@ from functools import partial
 from types import FrameType
 from typing import Final, NamedTuple
 
-from kvorum.descriptors import FdWatch, raise_fd_limit
 from kvorum.gateway.balance import Balance, Endpoint
 from kvorum.gateway.config import GatewayConfig, Listen, check_endpoints, read_endpoints, read_listen_addr
 from kvorum.gateway.dial import NO_ROOM, Dialer, prepare
 from kvorum.gateway.relay import Relay
-from kvorum.init_daemon import notify_ready, notify_stopping
-from kvorum.listening import bind_tcp, listen_failed, tcp_place
-from kvorum.log import Logger
+from kvorum.net.listeners import bind_tcp, listen_failed, tcp_place
+from kvorum.runtime.fd_limits import FdWatch, raise_fd_limit
+from kvorum.runtime.systemd import notify_ready, notify_stopping
+from kvorum.telemetry.log import Logger
 
 BACKLOG: Final = 4096
 """Connections that wait to be accepted; the kernel cuts it to net.core.somaxconn."""
@@ -317,9 +317,9 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     """Serve until a signal of STOP_SIGNALS, and give its number. Raises StartFailed and ListenFailed."""
     endpoints: tuple[Endpoint, ...] = ()
     if config.discovery_srv:
-        from kvorum.dns_services import srv_records
         from kvorum.gateway.discovery import discover  # its library is large, and few need it
         from kvorum.gateway.verify import verifier
+        from kvorum.net.srv import srv_records
 
         verify = verifier(config.trusted_ca_file, config.discovery_srv)
         endpoints = discover(config, srv_records, verify, log)

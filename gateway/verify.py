@@ -9,9 +9,9 @@ import socket
 import ssl
 from typing import Final
 
-from kvorum.endings import StartFailed
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.discovery import Verify
+from kvorum.runtime.exit import StartFailed
 
 TIMEOUT_S: Final = 5.0
 

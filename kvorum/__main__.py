@@ -8,7 +8,7 @@ import importlib
 import sys
 from typing import Final, NoReturn
 
-from kvorum.later import leave_for_later
+from kvorum.runtime.lazy_imports import leave_for_later
 
 COMMANDS: Final = {
     "gateway": "kvorum.gateway.command",

@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kvorum.descriptors import raise_fd_limit
+from kvorum.runtime.fd_limits import raise_fd_limit
 from loadtest import processes, report
 from loadtest.client_bench import ClientBench, of_clients
 from loadtest.cluster_bench import ClusterBench, both_clusters

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-from kvorum import malloc
+from kvorum.runtime import malloc
 from loadtest.h2_client import Connection, LoadError, grpc_message
 from loadtest.messages import put_request
 

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 
 import uvloop
 
-from kvorum.descriptors import raise_fd_limit
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvorum.runtime.fd_limits import raise_fd_limit
 from kvorum.wire import grpc
 from kvorum.wire.client import Channel
 from loadtest import processes

@@ -10,17 +10,15 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
 
-from kvorum.later import leave_for_later
+from kvorum.runtime.lazy_imports import leave_for_later
 
 if __name__ == "__main__":
     gc.disable()  # what is loaded stays: looking for garbage in it takes 20 ms. The supervisor turns it on again.
     leave_for_later()
 
 from kvorum import API_VERSION, __version__
-from kvorum.endings import StartFailed, die_by, missing
-from kvorum.init_daemon import notify_ready, notify_stopping
-from kvorum.listening import ListenFailed
-from kvorum.log import Level, Logger, LogSettings
+from kvorum.net.listeners import ListenFailed
+from kvorum.net.resolver import Resolver
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, TokenKind
 from kvorum.node.datadir import DataDirError
@@ -36,7 +34,9 @@ from kvorum.node.start.bootstrap import Outside, Patience
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.ids import member_id
 from kvorum.node.start.remote_cluster import RemoteCluster
-from kvorum.resolver import Resolver
+from kvorum.runtime.exit import StartFailed, die_by, missing
+from kvorum.runtime.systemd import notify_ready, notify_stopping
+from kvorum.telemetry.log import Level, Logger, LogSettings
 
 EXIT_FAILED: Final = 1
 
@@ -141,7 +141,7 @@ def _discover(config: Config, log: Logger) -> Members:
         advertised = config.initial_advertise_peer_urls
         own_id = member_id(advertised, config.discovery.token)
         return registry_client.discover(config.discovery, own_id, cluster_text({config.name: advertised}), log)
-    from kvorum.dns_services import srv_records
+    from kvorum.net.srv import srv_records
     from kvorum.node.start.discovery_srv import discover
 
     return discover(

@@ -6,7 +6,7 @@
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from kvorum.log import LogSettings
+from kvorum.telemetry.log import LogSettings
 from kvorum.urls import Url
 
 

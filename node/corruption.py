@@ -12,7 +12,7 @@ import orjson
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.log import Level
+from kvorum.telemetry.log import Level
 
 PREFIX: Final = "etcdserver: "
 """Of the API's errors; members tell each other what follows."""

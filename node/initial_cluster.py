@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from kvorum.endings import StartFailed
+from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_url
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from kvorum.resolver import Resolve, ResolveFailed
+from kvorum.net.resolver import Resolve, ResolveFailed
 from kvorum.urls import Url, ip_text, quote
 
 

@@ -4,9 +4,9 @@ import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvorum.log import Logger
+from kvorum.net.self_signed import CertificateFailed, provide_certificate
 from kvorum.node.config import ClientTls, Config, PeerTls
-from kvorum.self_signed import CertificateFailed, provide_certificate
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
 from kvorum.wire.tls import Renewed, RenewedContext, UnusableFile

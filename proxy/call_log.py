@@ -7,7 +7,7 @@ from functools import partial
 
 from kvorum.durations import format_duration
 from kvorum.errors import CODE_NAMES, Code
-from kvorum.log import Logger
+from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.observed import ObservedHandler, ObservedSink, ObservedStream
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler

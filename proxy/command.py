@@ -8,10 +8,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from kvorum.ciphers import openssl_ciphers
-from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s
-from kvorum.endings import StartFailed, die_by
-from kvorum.go_flags import (
+from kvorum.cli.go_flags import (
     BOOL,
     EXIT_FAILED,
     HELP,
@@ -27,8 +24,11 @@ from kvorum.go_flags import (
     strings,
     switch,
 )
-from kvorum.log import Level, Logger, LogSettings
+from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s
+from kvorum.net.ciphers import openssl_ciphers
 from kvorum.proxy.config import Keepalive, ListenTls, ProxyConfig, UpstreamTls, check, read_endpoints, read_metrics_addr
+from kvorum.runtime.exit import StartFailed, die_by
+from kvorum.telemetry.log import Level, Logger, LogSettings
 from kvorum.wire.frames import UNLIMITED_STREAMS
 
 TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvorum.client.endpoints import Endpoint, parse_endpoint
-from kvorum.endings import StartFailed
+from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_url, split_host_port
 
 

@@ -12,12 +12,12 @@ from typing import Any, Final
 import orjson
 
 from kvorum import errors
-from kvorum.clean_paths import redirect
 from kvorum.console.files import GUARDS, NO_STORE, ROOT, Served, send_file
 from kvorum.errors import ApiError, Code, Status
 from kvorum.json.call import JsonHead, metadata_of, refuse
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.methods import RANGE
+from kvorum.net.http_paths import redirect
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.json_calls import CALL, JsonConnection

@@ -7,9 +7,9 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from kvorum.endings import StartFailed
-from kvorum.lifeline import inherit
-from kvorum.listening import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
+from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.lifeline import inherit
 from kvorum.urls import Url, split_host_port
 
 BACKLOG: Final = 4096

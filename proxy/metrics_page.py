@@ -14,9 +14,8 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-from kvorum.exposition import page_of
-from kvorum.process_collector import ReadableProcess
 from kvorum.proxy.metrics import SERIES, Figures
+from kvorum.telemetry.prometheus import ReadableProcess, page_of
 
 
 class FiguresCollector(Collector):

@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from kvorum.clean_paths import redirect
 from kvorum.client.endpoints import Endpoint
 from kvorum.client.upstream import Upstream
+from kvorum.net.http_paths import redirect
 from kvorum.proxy import health
 from kvorum.proxy.fetch import FetchFailed, fetch
 from kvorum.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange

@@ -13,13 +13,11 @@ from typing import Any, Final, Protocol
 
 import uvloop
 
-from kvorum import malloc
 from kvorum.client.endpoints import Endpoint, Endpoints
 from kvorum.client.probes import Probes
 from kvorum.client.sync import Sync
 from kvorum.client.upstream import Dialing, Upstream
 from kvorum.json.gateway import JsonGateway
-from kvorum.log import Logger
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
@@ -32,7 +30,9 @@ from kvorum.proxy.services import Services
 from kvorum.proxy.siblings import Siblings
 from kvorum.proxy.tls import PAGES, connecting, listening
 from kvorum.proxy.worker import Worker
-from kvorum.side_thread import SideThread
+from kvorum.runtime import malloc
+from kvorum.runtime.side_thread import SideThread
+from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ClientLimits, ServerLimits
 from kvorum.wire.server import Server
 from kvorum.wire.tls import Renewed

@@ -17,7 +17,6 @@ from kvorum.client.replies import read_as
 from kvorum.client.upstream import PATIENCE_S
 from kvorum.client.way import Calls, Stream
 from kvorum.errors import ApiError
-from kvorum.log import Logger
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST, PUT, RANGE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -39,6 +38,7 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again
 from kvorum.proxy.namespaces.passage import Later
 from kvorum.ranges import end_of_prefix
+from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 from kvorum.wire.head import Head
 from kvorum.wire.routes import StreamOpen, UnaryHandler

@@ -20,7 +20,6 @@ from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.way import LeasingWay
 from kvorum.client.upstream import Upstream
 from kvorum.client.way import Way
-from kvorum.log import Logger
 from kvorum.methods import LEASE_REVOKE
 from kvorum.proxy import calls
 from kvorum.proxy.cache.learning import Learner
@@ -41,6 +40,7 @@ from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import Tracking
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.worker import Worker, knows_certificates
+from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 

@@ -6,8 +6,8 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.proxy.config import ListenTls, UpstreamTls
+from kvorum.telemetry.log import Logger
 from kvorum.wire import tls as wire
 from kvorum.wire.tls import Renewed, RenewedContext, UnusableFile
 from kvorum.wire.tls.files import read_revoked

@@ -20,11 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from kvorum.descriptors import FdWatch, raise_fd_limit
-from kvorum.endings import StartFailed
-from kvorum.init_daemon import notify_ready, notify_stopping
-from kvorum.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode, tie_to_parent
-from kvorum.log import Level, Logger, LogSettings
+from kvorum.net.self_signed import CertificateFailed, provide_certificate
 from kvorum.proxy import listeners
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
@@ -32,10 +28,14 @@ from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
 from kvorum.proxy.worker import Worker, namespaces_file
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.fd_limits import FdWatch, raise_fd_limit
+from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode, tie_to_parent
 from kvorum.runtime.liveness import BUSY_LIMIT_S, Activity, AwakeClock
-from kvorum.self_signed import CertificateFailed, provide_certificate
-from kvorum.socket_dir import SocketDir, make_socket_dir, shared_places
-from kvorum.spawn import STOP_SIGNALS, ChildProcess
+from kvorum.runtime.socket_dir import SocketDir, make_socket_dir, shared_places
+from kvorum.runtime.spawn import STOP_SIGNALS, ChildProcess
+from kvorum.runtime.systemd import notify_ready, notify_stopping
+from kvorum.telemetry.log import Level, Logger, LogSettings
 from kvorum.urls import parse_url
 
 EXIT_FAILED: Final = 1
@@ -91,7 +91,7 @@ def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
     if not config.discovery_srv:
         return config
     from kvorum.client.discovery import discover
-    from kvorum.dns_services import srv_records  # with a large library
+    from kvorum.net.srv import srv_records  # with a large library
 
     found = discover(config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger)
     return replace(config, endpoints=found)

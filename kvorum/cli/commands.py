@@ -161,7 +161,7 @@ def handler(command: Command) -> Callable[[Call], int | None]:
     except ModuleNotFoundError as error:
         if str(error.name).startswith("kvorum"):
             raise
-        from kvorum.endings import missing
+        from kvorum.runtime.exit import missing
 
         raise Failed(missing(str(error.name))) from error
     return found  # type: ignore[no-any-return]  # a test resolves the names of all commands

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum import __version__
 from kvorum.client.endpoints import Endpoint
 from kvorum.errors import Code
-from kvorum.keepalive import keep_alive
+from kvorum.net.tcp_keepalive import keep_alive
 from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.limits import ClientLimits

@@ -6,10 +6,10 @@ Records can be forged, certificates cannot: without --insecure-discovery those w
 from __future__ import annotations
 
 from kvorum.client.endpoints import Endpoint, parse_endpoint
-from kvorum.dns_services import Services, client_services
-from kvorum.endings import StartFailed
-from kvorum.log import Logger
-from kvorum.resolver import ResolveFailed
+from kvorum.net.resolver import ResolveFailed
+from kvorum.net.srv import Services, client_services
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
 
 
 def discover(domain: str, suffix: str, insecure: bool, services: Services, log: Logger) -> tuple[Endpoint, ...]:

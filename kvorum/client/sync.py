@@ -9,9 +9,9 @@ from typing import Final
 from kvorum.client.endpoints import Endpoint, parse_endpoint
 from kvorum.client.replies import read_as
 from kvorum.client.upstream import Upstream
-from kvorum.log import Logger
 from kvorum.methods import MEMBER_LIST
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
+from kvorum.telemetry.log import Logger
 
 REQUEST: Final = MemberListRequest(linearizable=True).SerializeToString()
 

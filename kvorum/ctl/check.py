@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, Call, Failed
+from kvorum.cli.progress_bar import Progress
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.metrics import read_metrics, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
-from kvorum.progress import Progress
 
 EXIT_NOT_EMPTY: Final = 3
 

@@ -2,7 +2,7 @@
 
 from kvorum.cli.commands import main as run
 from kvorum.ctl.commands import ROOT
-from kvorum.later import leave_for_later
+from kvorum.runtime.lazy_imports import leave_for_later
 
 
 def main() -> None:

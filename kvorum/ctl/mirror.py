@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum import AsyncClient, Compacted, EtcdError, LeaseNotFound, Timeout, Unavailable
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.progress_bar import Progress
 from kvorum.cli.quoting import quoted
 from kvorum.cli.terminal import supports_escapes
 from kvorum.client import api
@@ -25,7 +26,6 @@ from kvorum.ctl.leases_carried import PAUSE_S, Leases, for_each, patiently
 from kvorum.ctl.session import Session, access, connect, failed, raw
 from kvorum.ctl.settings import Tls, user_from
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
-from kvorum.progress import Progress
 
 TXN_BYTES: Final = 1024 * 1024
 """Of keys and values in one transaction; a server takes 1.5 MiB."""

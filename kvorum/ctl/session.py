@@ -247,8 +247,8 @@ def connect(kind: type[C], given: dict[str, Any]) -> C:
 
 def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
     """The endpoints that a domain names; none when it names none. Raises Failed."""
-    from kvorum.dns_services import client_services, srv_records
-    from kvorum.resolver import ResolveFailed
+    from kvorum.net.resolver import ResolveFailed
+    from kvorum.net.srv import client_services, srv_records
 
     try:
         records = client_services(domain, suffix, srv_records)

@@ -12,7 +12,7 @@ from kvorum.json import messages as json_messages
 from kvorum.json.messages import JsonError
 from kvorum.json.objects import JsonObjects
 from kvorum.json.routes import JsonRoute
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.timers import CallLater
 from kvorum.wire import grpc
 from kvorum.wire.exchange import JSON, Fields, Request

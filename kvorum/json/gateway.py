@@ -27,7 +27,7 @@ from kvorum.json.messages import JsonError
 from kvorum.json.objects import JsonObjects
 from kvorum.json.routes import ROUTES, JsonRoute
 from kvorum.json.stream import BodyStream
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.timers import CallLater, Timer
 from kvorum.wire import grpc
 from kvorum.wire.exchange import Exchange, Request

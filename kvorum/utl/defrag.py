@@ -7,10 +7,10 @@ from pathlib import Path
 
 from kvorum.cli.commands import Call
 from kvorum.cli.flags import BadFlag
-from kvorum.log import Level, LogFormat, Logger, LogSettings
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.datadir import DataDirError
+from kvorum.telemetry.log import Level, LogFormat, Logger, LogSettings
 from kvorum.utl.files import patience_s, told
 from kvorum.utl.stopped_member import read_store
 

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.cli.commands import Call, Failed, reason
-from kvorum.endings import StartFailed
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.backup.page import Damaged
 from kvorum.node.datadir import DataDirError, failure
 from kvorum.node.raft.wal.errors import LogError
+from kvorum.runtime.exit import StartFailed
 
 _RETRY_S: Final = 0.05
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.flags import BadFlag
-from kvorum.log import Level, LogFormat, Logger, LogSettings
+from kvorum.net.resolver import Resolver
 from kvorum.node.initial_cluster import read_initial_cluster
-from kvorum.resolver import Resolver
+from kvorum.telemetry.log import Level, LogFormat, Logger, LogSettings
 from kvorum.urls import parse_urls
 from kvorum.utl import migrate as migrating
 from kvorum.utl import restore as restoring

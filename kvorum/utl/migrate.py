@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.log import Logger
+from kvorum.cli.progress_bar import Progress
+from kvorum.net.resolver import Resolve
 from kvorum.node.apply.backup_import import Import
 from kvorum.node.apply.log_import import LogImport
 from kvorum.node.apply.mvcc.database import Cursor, Database
@@ -23,8 +24,7 @@ from kvorum.node.backup.wal import EtcdLog
 from kvorum.node.datadir import DataDirError
 from kvorum.node.membership import Row
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry
-from kvorum.progress import Progress
-from kvorum.resolver import Resolve
+from kvorum.telemetry.log import Logger
 from kvorum.utl.files import locked
 from kvorum.utl.new_member import NewMember, make_data_dir
 from kvorum.utl.v2_keys import warn_of_v2_keys

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.log import Logger
+from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
@@ -25,7 +25,7 @@ from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.start.first_start import check_founder, founder
-from kvorum.resolver import Resolve
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 FOUNDED: Final = Cursor(index=1, term=1)

@@ -11,12 +11,12 @@ from typing import Any
 from kvorum.cli import go_json
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Failed
 from kvorum.cli.flags import BadFlag
+from kvorum.cli.progress_bar import Progress
 from kvorum.cli.tables import size, table
 from kvorum.node.backup.hashing import NoSuchRevision, hash_kv
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import summarize
-from kvorum.progress import Progress
 from kvorum.utl.files import locked, patience_s, told
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from kvorum.log import Logger
+from kvorum.cli.progress_bar import Progress
+from kvorum.net.resolver import Resolve
 from kvorum.node.apply.backup_import import Import
 from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
-from kvorum.progress import Progress
-from kvorum.resolver import Resolve
+from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir
 
 

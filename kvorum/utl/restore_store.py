@@ -9,7 +9,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.log import Logger
+from kvorum.cli.progress_bar import Progress
+from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.backup_file import buckets
 from kvorum.node.apply.backup_import import Import
@@ -22,8 +23,7 @@ from kvorum.node.membership import Row
 from kvorum.node.raft.core.messages import Entry
 from kvorum.node.raft.data_check import METADATA
 from kvorum.node.raft.wal.errors import LogError
-from kvorum.progress import Progress
-from kvorum.resolver import Resolve
+from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir
 from kvorum.utl.stopped_member import read_store, stopped
 from kvorum.utl.wal_salvage import entries_after

@@ -8,9 +8,9 @@ from typing import Final
 import orjson
 from google.protobuf.message import DecodeError
 
-from kvorum.log import Logger
 from kvorum.node.backup.wal import EtcdLog
 from kvorum.pb.etcd_log_pb2 import LogEntry, OldRequest, SnapFile
+from kvorum.telemetry.log import Logger
 
 _KEYS: Final = "1"
 """The directory of the v2 store that holds clients' keys; "0" holds the members."""

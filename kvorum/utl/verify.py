@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.progress_bar import Progress
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor
 from kvorum.node.apply.mvcc.errors import REMEDY
@@ -15,7 +16,6 @@ from kvorum.node.identity import MemberIdentity, read_identity
 from kvorum.node.raft import data_check
 from kvorum.node.raft.wal.read_only import read_log
 from kvorum.node.raft.wal.replay import Replay
-from kvorum.progress import Progress
 from kvorum.utl.files import patience_s, told
 from kvorum.utl.stopped_member import read_store, stopped
 

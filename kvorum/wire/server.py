@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import cast
 
-from kvorum.listening import address_text
+from kvorum.net.listeners import address_text
 from kvorum.wire import frames
 from kvorum.wire.direct import hand_over, plain_descriptor
 from kvorum.wire.http1 import Http1Connection, Http1Handler

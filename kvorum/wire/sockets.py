@@ -4,7 +4,7 @@ import asyncio
 import socket
 from typing import Final
 
-from kvorum.keepalive import keep_alive
+from kvorum.net.tcp_keepalive import keep_alive
 
 TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """Linux's number. A Python that was built with older headers, as conda's is, has no name for it."""

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from kvorum.log import Logger
 from kvorum.node.apply.apart import Apart, CheckpointError
 from kvorum.node.apply.backup_file import write_backup
 from kvorum.node.apply.checkpoint import Checkpointed, make_checkpoint
@@ -22,6 +21,7 @@ from kvorum.node.apply.space import RESERVE_BYTES
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_places import BACKUP as NAME
 from kvorum.node.snapshot_places import OUTGOING, Files
+from kvorum.telemetry.log import Logger
 
 Ask = tuple[int, int]
 """Front, and its number of the ask."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvorum.log import Logger
 from kvorum.node.apply.apart import CheckpointError
 from kvorum.node.apply.contents import Contents
 from kvorum.node.apply.host import Job
@@ -23,6 +22,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.space import RESERVE_BYTES
 from kvorum.node.links.frames import CHECKPOINT
 from kvorum.node.snapshot_places import OUTGOING, Files
+from kvorum.telemetry.log import Logger
 
 SMALL_BYTES: Final = 2 * MIB
 """A memtable that counts as flushed: an empty one takes some KiB, the first write a MiB."""

@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.apply.figures import ApplyFigures
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage, is_database_error
 from kvorum.node.apply.outbox import Outbox
+from kvorum.telemetry.log import Logger
 
 MOST_ROWS: Final = 100
 """A slice: a row takes about 12 us, so 1 to 2 ms."""

@@ -13,8 +13,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Protocol
 
-from kvorum.lifeline import Lifeline
-from kvorum.log import Logger
 from kvorum.node.apply.contents import Contents, read_apart
 from kvorum.node.apply.installed import install, remove_outgoing
 from kvorum.node.apply.lease import Lessor
@@ -26,6 +24,8 @@ from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.progress import Progress
 from kvorum.node.apply.space import is_no_space
 from kvorum.node.snapshot_places import Files
+from kvorum.runtime.lifeline import Lifeline
+from kvorum.telemetry.log import Logger
 
 RETRY_S: Final = 1.0
 """A database that could not be opened for want of room on the disk is tried again after this."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.apply.auto_compaction import AutoCompactor
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import REPLY, URGENT, Op, pack_batch, pack_record
@@ -21,6 +20,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseCheckpointRequest,
     LeaseRevokeRequest,
 )
+from kvorum.telemetry.log import Logger
 
 FIRST_SEQUENCE: Final = 1
 

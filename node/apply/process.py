@@ -11,8 +11,7 @@ import sys
 from functools import partial
 from typing import Final
 
-from kvorum import errors, malloc
-from kvorum.log import Logger
+from kvorum import errors
 from kvorum.node import membership
 from kvorum.node.apply import alarms, lease
 from kvorum.node.apply.alarms import Alarms
@@ -69,6 +68,8 @@ from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
 from kvorum.node.processes.start_gate import confirm_store
 from kvorum.node.slow_lines import SlowLines
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.runtime import malloc
+from kvorum.telemetry.log import Logger
 
 TICK_S: Final = 0.5
 """How often leases, the quota and automatic compaction are looked at; also how long a poll may sleep."""

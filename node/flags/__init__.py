@@ -7,8 +7,6 @@ and says what is to be done.
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogSettings
 from kvorum.node.config import Config
 from kvorum.node.flags.build import Values, build_config, build_log_settings
 from kvorum.node.flags.checks import CheckFailed
@@ -18,6 +16,8 @@ from kvorum.node.flags.environment import Shadowed, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
 from kvorum.node.flags.notes import Note
 from kvorum.node.flags.older import modernise
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogSettings
 from kvorum.urls import quote
 
 

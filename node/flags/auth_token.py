@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.durations import parse_duration_ns
-from kvorum.endings import StartFailed
-from kvorum.log import Level
 from kvorum.node.config import AuthTokens, TokenKind
 from kvorum.node.flags.notes import Note
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level
 
 SIGN_METHODS: Final = frozenset(
     {*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA"}

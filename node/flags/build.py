@@ -4,10 +4,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, cast
 
-from kvorum.ciphers import openssl_ciphers
 from kvorum.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, or_never_s, parse_duration_ns
-from kvorum.endings import StartFailed
-from kvorum.log import LEVELS, Level, LogFormat, LogSettings
+from kvorum.net.ciphers import openssl_ciphers
 from kvorum.node.config import (
     AutoCompaction,
     ClientTls,
@@ -29,6 +27,8 @@ from kvorum.node.flags.notes import Note
 from kvorum.node.flags.table import SETTINGS, Standing
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import LEVELS, Level, LogFormat, LogSettings
 from kvorum.urls import Url, ip_text, parse_urls, quote
 from kvorum.wire.frames import UNLIMITED_STREAMS
 

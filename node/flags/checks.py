@@ -5,13 +5,13 @@ from typing import Final, Never
 
 from kvorum.client.endpoints import parse_endpoint
 from kvorum.durations import format_duration
-from kvorum.endings import StartFailed
-from kvorum.log import DEFAULT, LEVELS
 from kvorum.node.config import PeerTls
 from kvorum.node.flags.gates import LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST
 from kvorum.node.flags.table import SETTINGS
 from kvorum.node.flags.values import READERS
 from kvorum.node.peer_urls import quoted
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import DEFAULT, LEVELS
 from kvorum.urls import Url, is_ip, quote
 
 ELECTION_TIMEOUT_MAX_MS: Final = 50_000

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from typing import Final
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.document import Scalar, Section, Sequence, Unreadable, Value
 from kvorum.node.flags.file_keys import KEYS, Keys, decides, meant
@@ -18,6 +16,8 @@ from kvorum.node.flags.notes import Note
 from kvorum.node.flags.older import OLDER
 from kvorum.node.flags.table import IGNORED, SETTINGS
 from kvorum.node.flags.values import READERS, ValueKind
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 _NO_KEYS: Final = frozenset(("discovery-fallback",))

@@ -3,12 +3,12 @@
 from collections.abc import Container, Mapping
 from typing import Final
 
-from kvorum.log import Level
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.notes import Note
 from kvorum.node.flags.older import OLDER
 from kvorum.node.flags.table import FLAGS, HIDDEN, SECRETS
 from kvorum.node.flags.values import READERS
+from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 _PREFIX: Final = "ETCD_"

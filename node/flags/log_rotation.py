@@ -4,9 +4,9 @@ from typing import Final
 
 import orjson
 
-from kvorum.log import DEFAULT, JOURNAL, STDERR, STDOUT
-from kvorum.log_rotation import DAY_S, MEGABYTE, Rotation
 from kvorum.node.flags.checks import CheckFailed
+from kvorum.telemetry.log import DEFAULT, JOURNAL, STDERR, STDOUT
+from kvorum.telemetry.log_rotation import DAY_S, MEGABYTE, Rotation
 
 _NUMBERS: Final = ("maxsize", "maxage", "maxbackups")
 _SWITCHES: Final = ("localtime", "compress")

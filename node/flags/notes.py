@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvorum.log import Level
+from kvorum.telemetry.log import Level
 
 
 class Note(NamedTuple):

@@ -7,11 +7,11 @@ their place.
 from collections.abc import Mapping
 from typing import Final
 
-from kvorum.log import Level
 from kvorum.node.flags.gates import GATES, parse_gates
 from kvorum.node.flags.notes import Note
 from kvorum.node.flags.table import SETTINGS, YES, Flag
 from kvorum.node.flags.values import ValueKind
+from kvorum.telemetry.log import Level
 
 PREFIX: Final = "experimental-"
 

@@ -14,7 +14,6 @@ from typing import Protocol
 
 from kvorum.durations import format_duration
 from kvorum.errors import Code, Status
-from kvorum.log import Logger
 from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
@@ -23,6 +22,7 @@ from kvorum.node.links.state import StateAsks, States
 from kvorum.node.start.peer_hashes import Ask, OtherMember, ask_peer
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
+from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 
 

@@ -17,9 +17,9 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.lifeline import tie_to_parent
 from kvorum.node.processes.child import HeldFile
-from kvorum.spawn import ChildProcess
+from kvorum.runtime.lifeline import tie_to_parent
+from kvorum.runtime.spawn import ChildProcess
 
 HASH_MAX_BYTES: Final = 72
 """What bcrypt takes in. The rest of a longer password counts for nothing when it is compared, as at the reference."""

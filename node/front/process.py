@@ -12,9 +12,8 @@ from functools import partial
 from math import ceil
 from typing import Any, Final
 
-from kvorum import API_VERSION, errors, malloc, methods
+from kvorum import API_VERSION, errors, methods
 from kvorum.json.gateway import JsonGateway
-from kvorum.log import Logger
 from kvorum.node.config import AuthTokens, MetricsDetail, TokenKind
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
@@ -49,7 +48,9 @@ from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.slow_lines import SlowLines
 from kvorum.node.tls import listening
 from kvorum.pb.internal_pb2 import MembershipState, Publish
-from kvorum.side_thread import RunAside, SideThread
+from kvorum.runtime import malloc
+from kvorum.runtime.side_thread import RunAside, SideThread
+from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import Arrival
 from kvorum.wire.server import Server

@@ -18,14 +18,14 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from cryptography.x509 import load_pem_x509_certificate
 
 from kvorum import errors
-from kvorum.endings import StartFailed
 from kvorum.errors import Code, Status
-from kvorum.log import Logger
 from kvorum.node.config import AuthTokens
 from kvorum.node.front.calls import Calls
 from kvorum.node.front.tokens import Found, answer_with
 from kvorum.node.links.requests import MAX_NAME_BYTES, Known, pack_user
-from kvorum.side_thread import RunAside
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.side_thread import RunAside
+from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 
 VERIFY_ONLY: Final = Status(Code.UNKNOWN, "auth: token signing attempted with verify-only key")

@@ -21,7 +21,7 @@ from kvorum.node.front.member import AnyHead, Caller, Member, admit, identified,
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 
 MAX_SNAPSHOTS: Final = 16
 """Under way at the same time; each may keep a copy of the store on the disk for as long as its client likes."""

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from kvorum.lifeline import Lifeline, inherit, tie_to_parent
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.socket_dir import SocketDir
+from kvorum.runtime.lifeline import Lifeline, inherit, tie_to_parent
+from kvorum.runtime.socket_dir import SocketDir
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 THREAD_SWITCH_S: Final = 0.0002

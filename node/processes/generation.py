@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from kvorum.lifeline import Word
+from kvorum.runtime.lifeline import Word
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 UNREADY_MAX: Final = 3

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvorum.listening import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
+from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
 from kvorum.node.config import Config
 from kvorum.node.processes.child import Listener, Serves
 from kvorum.urls import Url

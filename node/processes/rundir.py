@@ -11,7 +11,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvorum.socket_dir import PREFIX, SocketDir, make_socket_dir, shared_places
+from kvorum.runtime.socket_dir import PREFIX, SocketDir, make_socket_dir, shared_places
 
 
 def make_run_dir(data_dir: str, environ: Mapping[str, str] = os.environ) -> SocketDir:

@@ -15,11 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from kvorum.descriptors import raise_fd_limit
-from kvorum.endings import StartFailed
-from kvorum.fork import ForkedProcess
-from kvorum.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.datadir import holds_database, holds_log
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
@@ -28,9 +23,14 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.processes.child import ChildContext, HeldFile, Listener, Role, Serves, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, Restarts
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.fd_limits import raise_fd_limit
+from kvorum.runtime.fork import ForkedProcess
+from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode
 from kvorum.runtime.liveness import POLL_S, Activity, AwakeClock
-from kvorum.socket_dir import SocketDir
-from kvorum.spawn import STOP_SIGNALS
+from kvorum.runtime.socket_dir import SocketDir
+from kvorum.runtime.spawn import STOP_SIGNALS
+from kvorum.telemetry.log import Logger
 
 ENTRIES: Final[Mapping[Role, str]] = {
     Role.APPLY: "kvorum.node.apply.process:main",

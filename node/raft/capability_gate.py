@@ -16,13 +16,13 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from kvorum.errors import Code, Status
-from kvorum.log import Logger
 from kvorum.node import capabilities
 from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capability
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, batches, is_urgent, pack_batch
 from kvorum.node.membership import Membership
 from kvorum.node.raft.proposals import Held, Proposals
+from kvorum.telemetry.log import Logger
 
 PROBED: Final = frozenset({AUTH.name, DOWNGRADE.name, LEASE_CHECKPOINT.name})
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Any, Final, Protocol
 
-from kvorum.log import Level, Logger
 from kvorum.node.config import Config
 from kvorum.node.identity import REMOVED
 from kvorum.node.links.frames import APPLIED, FLUSHED, HEADER_BYTES, KEPT, PROGRESS, READ_ASK, Frame, Kind, Process
@@ -48,6 +47,7 @@ from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import Disk, LogWriter
 from kvorum.pb.internal_pb2 import MembershipState
+from kvorum.telemetry.log import Level, Logger
 from kvorum.timers import CallLater, CallSoon
 
 BACKLOG_GAP_S: Final = 0.0002

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.errors import Status
-from kvorum.log import Logger
 from kvorum.node.links.frames import FORWARD, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import REPLY, Batch, are_replies, batches
@@ -15,6 +14,7 @@ from kvorum.node.raft import changes
 from kvorum.node.raft.changes import Asked
 from kvorum.node.raft.core import NOBODY, RawNode
 from kvorum.node.raft.transport import Transport
+from kvorum.telemetry.log import Logger
 
 READS: Final = b"r"
 REPLIES: Final = b"a"

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.frames import LEADERSHIP, LEADING, READ_INDEX, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.raft.core import NOBODY, RawNode
 from kvorum.node.raft.read_context import OWN, ReadContext
+from kvorum.telemetry.log import Logger
 
 NEVER: Final = (1 << 64) - 1
 """As an index: none is high enough."""

@@ -12,9 +12,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Final
 
-from kvorum import malloc
-from kvorum.lifeline import Lifeline
-from kvorum.log import Logger
 from kvorum.node import snapshot_places as places
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
@@ -34,6 +31,9 @@ from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogDamaged
 from kvorum.node.raft.wal.log import WriteAheadLog
+from kvorum.runtime import malloc
+from kvorum.runtime.lifeline import Lifeline
+from kvorum.telemetry.log import Logger
 
 LATE_TICKS: Final = 2
 """A heartbeat so many intervals late is told to the operator: the machine is too busy, or the timeouts too short."""

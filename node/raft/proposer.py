@@ -7,7 +7,6 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.log import Logger
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import BATCH, RECORD, Op, batches, is_urgent
 from kvorum.node.raft.batching import Batching
@@ -17,6 +16,7 @@ from kvorum.node.raft.proposals import Held, Proposals, entries_of
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.writer import LogWriter
+from kvorum.telemetry.log import Logger
 
 MAX_BACKLOG_BYTES: Final = 64 << 20
 """Committed entries that apply has no credit for; beyond it, what is proposed is refused. They wait in the log's files,

@@ -12,7 +12,6 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import Figures
@@ -37,6 +36,7 @@ from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.transport import Transport
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 from kvorum.pb.rpc_pb2 import MoveLeaderRequest
+from kvorum.telemetry.log import Logger
 
 REMOVED_STAYS_S: Final = 1.0
 """A removed member goes on so long, so that the others learn of its removal (M18)."""

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.frames import CHECKPOINT_ASK, Kind, Process
 from kvorum.node.links.link import Streams
@@ -18,6 +17,7 @@ from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import Disk, LogWriter
+from kvorum.telemetry.log import Logger
 
 RETAINED_BYTES: Final = 320_000_000
 """The size limit of the WAL, unless --max-wals retains more; it equals that flag's default. A limit in entries is not

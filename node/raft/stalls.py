@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.raft.core import NOBODY, RawNode
 from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import LogWriter
+from kvorum.telemetry.log import Logger
 
 
 class Stalls:

@@ -12,8 +12,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from kvorum.lifeline import Lifeline
-from kvorum.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import Op, pack_batch, pack_record
@@ -32,6 +30,8 @@ from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
 from kvorum.node.raft.wal.replay import Replay
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
+from kvorum.runtime.lifeline import Lifeline
+from kvorum.telemetry.log import Logger
 
 READ_BYTES: Final = 1 << 20
 

@@ -6,8 +6,7 @@ Decided once. From then on only the data directory counts, and the flags about i
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, Logger
+from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.datadir import DataDirError
@@ -15,7 +14,8 @@ from kvorum.node.identity import MemberIdentity, read_identity, write_identity
 from kvorum.node.start import first_start
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.remote_cluster import RemoteCluster
-from kvorum.resolver import Resolve
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, Logger
 
 
 class Patience(NamedTuple):

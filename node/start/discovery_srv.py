@@ -6,10 +6,10 @@ each member calls itself by its own and the others by numbers. Member ids do not
 
 from collections.abc import Callable, Sequence
 
-from kvorum.endings import StartFailed
-from kvorum.log import Logger
+from kvorum.net.resolver import Resolve, ResolveFailed
 from kvorum.node.initial_cluster import read_initial_cluster
-from kvorum.resolver import Resolve, ResolveFailed
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url, quote
 
 Services = Callable[[str], Sequence[tuple[str, int]]]

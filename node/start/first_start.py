@@ -5,13 +5,13 @@ Errors are StartFailed, with the reference's texts.
 
 from collections.abc import Mapping, Sequence
 
-from kvorum.endings import StartFailed
+from kvorum.net.resolver import Resolve
 from kvorum.node.identity import FirstMember, MemberIdentity
 from kvorum.node.initial_cluster import cluster_text
 from kvorum.node.peer_urls import difference
 from kvorum.node.start import ids
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
-from kvorum.resolver import Resolve
+from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_urls, quote
 
 Members = Mapping[str, Sequence[Url]]

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from kvorum.durations import format_duration
-from kvorum.log import Logger
 from kvorum.node import snapshot_places as places
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Database
@@ -19,6 +18,7 @@ from kvorum.node.membership import TABLE, Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.start import remote_http
 from kvorum.node.start.peer_hashes import Ask, OtherMember, ask_peer
+from kvorum.telemetry.log import Logger
 
 SLICE_ROWS: Final = 10_000
 

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvorum.log import Logger
 from kvorum.node.corruption import PeerHash
+from kvorum.telemetry.log import Logger
 
 Ask = Callable[[str, int], PeerHash | str]
 """Asks the member on a peer URL for its hash at a revision; raises OSError, ValueError, OverflowError and

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from posixpath import normpath
 from typing import Final, NamedTuple, Protocol
 
-from kvorum.endings import StartFailed
-from kvorum.log import Logger
 from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url, quote
 
 ROOT: Final = "/_etcd/registry"

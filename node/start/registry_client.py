@@ -14,9 +14,7 @@ from kvorum import errors, methods
 from kvorum.client.endpoints import Endpoints, parse_endpoint
 from kvorum.client.replies import read_as
 from kvorum.client.upstream import Dialing, Upstream, encode
-from kvorum.endings import StartFailed
 from kvorum.errors import Code
-from kvorum.log import Logger
 from kvorum.node.config import Discovery
 from kvorum.node.start.registry import Registered, join
 from kvorum.pb.rpc_pb2 import (
@@ -28,6 +26,8 @@ from kvorum.pb.rpc_pb2 import (
     RangeResponse,
 )
 from kvorum.ranges import end_of_prefix
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
 from kvorum.wire.limits import ClientLimits

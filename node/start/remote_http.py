@@ -11,7 +11,6 @@ import threading
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from kvorum.log import Level, Logger
 from kvorum.node.config import PeerTls
 from kvorum.node.corruption import PeerHash, pack_question, read_answer
 from kvorum.node.start.remote_cluster import (
@@ -24,6 +23,7 @@ from kvorum.node.start.remote_cluster import (
     read_members,
 )
 from kvorum.node.tls import client_context
+from kvorum.telemetry.log import Level, Logger
 from kvorum.urls import Url, parse_url
 
 ANSWER_MAX_BYTES: Final = 1 << 20

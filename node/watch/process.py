@@ -11,13 +11,13 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from kvorum import malloc
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
 from kvorum.node.links.state import answer
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch.registry import Registry
+from kvorum.runtime import malloc
 
 PATIENCE_S: Final = 0.5
 """How long a wait may be: the supervisor wants to hear a beat each second."""

@@ -16,11 +16,11 @@ from typing import Final
 
 from kvorum.client.recipes import SESSION_TTL_S
 from kvorum.client.replies import read_as
-from kvorum.log import Logger
 from kvorum.methods import TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from kvorum.proxy.tenants.shares import Field, Share
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, UNKNOWN_OUTCOME_S
+from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 from kvorum.wire.calls import UnaryDone
 

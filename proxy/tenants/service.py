@@ -12,7 +12,6 @@ from kvorum import errors
 from kvorum.client.replies import read_as
 from kvorum.client.upstream import Upstream
 from kvorum.errors import ApiError, unmarshal_error
-from kvorum.log import Logger
 from kvorum.methods import AUTHENTICATE, TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
@@ -30,6 +29,7 @@ from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileE
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import Tracking
+from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection

@@ -22,7 +22,6 @@ from kvorum import errors
 from kvorum.client.replies import read_as
 from kvorum.client.way import Calls, Stream
 from kvorum.errors import Status
-from kvorum.log import Logger
 from kvorum.methods import AUTHENTICATE, RANGE, WATCH
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
@@ -40,6 +39,7 @@ from kvorum.proxy.tenants.namespaces_file import Reader
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import Usage
 from kvorum.ranges import FROM_KEY
+from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater, Timer
 from kvorum.wire.calls import Fields, UnaryDone
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.endings import StartFailed
 from kvorum.gateway import command, process
 from kvorum.gateway.config import GatewayConfig
+from kvorum.runtime.exit import StartFailed
 from loadtest.launcher import reference_tool
 
 OWN = (

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvorum.endings import StartFailed
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.config import Listen, check_endpoints, read_endpoints, read_listen_addr
 from kvorum.gateway.process import SPARE_FDS, is_own_address, room
+from kvorum.runtime.exit import StartFailed
 
 HOSTS = {
     "127.0.0.1": ["127.0.0.1"],

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 
 from kvorum.gateway.dial import DIAL_TIMEOUT_S, NAME_AGE_S, Dialer, is_address
-from kvorum.keepalive import GONE_S, PROBE_S
+from kvorum.net.tcp_keepalive import GONE_S, PROBE_S
 from tests.gateway.backends import TIMEOUT_S, Backend
 
 UNUSED = "127.0.0.77"

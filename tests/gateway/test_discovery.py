@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import dns_services
-from kvorum.dns_services import Service
-from kvorum.endings import StartFailed
 from kvorum.gateway import command
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.config import GatewayConfig
 from kvorum.gateway.discovery import discover
 from kvorum.gateway.verify import verifier
-from kvorum.log import Logger, LogSettings
-from kvorum.resolver import ResolveFailed
-from kvorum.self_signed import write_certificate
+from kvorum.net import srv
+from kvorum.net.resolver import ResolveFailed
+from kvorum.net.self_signed import write_certificate
+from kvorum.net.srv import Service
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger, LogSettings
 from tests.gateway.backends import Backend
 from tests.node.raft.peers.certificates import Authority
 
@@ -96,7 +96,7 @@ class TestCommand:
     """What `gateway start` makes of it."""
 
     def run(self, monkeypatch: pytest.MonkeyPatch, domain: Domain, *flags: str) -> int:
-        monkeypatch.setattr(dns_services, "srv_records", domain.services)
+        monkeypatch.setattr(srv, "srv_records", domain.services)
         return command.run(["start", "--discovery-srv=example.com", *flags], "kvorum gateway")
 
     def test_a_domain_without_records_ends_the_start(

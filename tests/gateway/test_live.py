@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.gateway.relay import FREE_PIPES_MAX
-from kvorum.self_signed import write_certificate
+from kvorum.net.self_signed import write_certificate
 from loadtest.launcher import Kind, Port, wait_until
 from tests.gateway.backends import (
     ACTIVATED,

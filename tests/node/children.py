@@ -12,8 +12,8 @@ from pathlib import Path
 
 import orjson
 
-from kvorum.log import Logger
 from kvorum.node.processes.child import ChildContext
+from kvorum.telemetry.log import Logger
 
 
 def told(child: ChildContext, order: str) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.self_signed import write_certificate
+from kvorum.net.self_signed import write_certificate
 from loadtest.cluster import Cluster, RefusedError, ask, running_cluster, status
 from loadtest.launcher import Kind, Server, wait_until
 

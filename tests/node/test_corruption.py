@@ -9,7 +9,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum import errors
-from kvorum.log import Level
 from kvorum.node.corruption import (
     Finding,
     PeerHash,
@@ -24,6 +23,7 @@ from kvorum.node.corruption import (
     read_answer,
     read_question,
 )
+from kvorum.telemetry.log import Level
 
 OWN = StoreHash(hash=7, compact_revision=3, revision=10)
 JSON = st.recursive(

@@ -9,7 +9,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from kvorum.self_signed import write_certificate
+from kvorum.net.self_signed import write_certificate
 from loadtest.cluster import ask
 from loadtest.launcher import READY_TIMEOUT_S, Kind, Server, reference_tool, running, wait_until
 

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import orjson
 import pytest
 
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.net.resolver import PATIENCE_S, RETRY_S, ResolveFailed, Resolver
 from kvorum.node.peer_urls import difference
-from kvorum.resolver import PATIENCE_S, RETRY_S, ResolveFailed, Resolver
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 
 ADDRESSES = {"a": "10.0.0.1", "b": "10.0.0.2", "six": "fd00::6"}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
-PARTS = ("node", "proxy", "gateway", "kvorum/wire", "kvorum/init_daemon.py")
+PARTS = ("node", "proxy", "gateway", "kvorum/wire", "kvorum/runtime/systemd.py")
 
 SAID_SHORTER = {
     "cannot open the database, trying again": "`cannot open …`",

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.log import Level
 from kvorum.node.flags import Start, parse
+from kvorum.telemetry.log import Level
 
 UNITS = Path(__file__).parents[2] / "ops" / "systemd"
 

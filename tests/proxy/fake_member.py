@@ -11,8 +11,8 @@ import uvloop
 from kvorum import errors
 from kvorum.client.endpoints import Endpoint, Endpoints
 from kvorum.client.upstream import Dialing, Upstream
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM, WATCH
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import grpc
 from kvorum.wire.head import Head
 from kvorum.wire.limits import ClientLimits

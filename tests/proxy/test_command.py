@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.cli.go_flags import run
 from kvorum.client.endpoints import Endpoint
-from kvorum.go_flags import run
-from kvorum.log import Logger
 from kvorum.proxy import workers
 from kvorum.proxy.command import grpc_proxy
 from kvorum.proxy.config import ProxyConfig
+from kvorum.telemetry.log import Logger
 
 
 @pytest.fixture

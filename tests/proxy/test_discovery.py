@@ -8,11 +8,11 @@ import pytest
 from kvorum.client.discovery import discover
 from kvorum.client.endpoints import Endpoint
 from kvorum.client.sync import endpoints_of
-from kvorum.dns_services import Service
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.net.resolver import ResolveFailed
+from kvorum.net.srv import Service
 from kvorum.pb.rpc_pb2 import Member
-from kvorum.resolver import ResolveFailed
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 
 LOG = Logger((), Level.ERROR, LogFormat.JSON)
 SECURE = "_etcd-client-ssl._tcp.example.com"

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -24,6 +23,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.registration import OwnKey, Registry, registered_member, registered_value
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.launcher import Kind, Server
 from tests.calls import Api
 from tests.fakes import Clock

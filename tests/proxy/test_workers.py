@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.proxy import listeners, workers
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import Control
 from kvorum.proxy.worker import Worker
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
 from tests.proxy.test_command import config_of, started
 

@@ -8,7 +8,6 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 
-from kvorum.log import Level
 from kvorum.node.apply.lease import LEASE_TABLE
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.rows import HISTORY, META, VERSIONS
@@ -19,6 +18,7 @@ from kvorum.node.raft.wal.errors import LogFailed, LogFull
 from kvorum.pb.internal_pb2 import Founding
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import HashKVResponse, Member
+from kvorum.telemetry.log import Level
 from tests.linearizability.history import History, Operation, Revision
 from tests.sim.clock import Scheduler
 from tests.sim.member import Settings, SimulatedMember, member_config

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node import snapshot_places as places
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
@@ -25,6 +24,7 @@ from kvorum.node.raft.start import METADATA, found
 from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
 from kvorum.node.watch.process import Watch
 from kvorum.pb.rpc_pb2 import Member
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.sim.clock import MemberClock, Scheduler
 from tests.sim.disk import LogThreads, MemberDisk
 from tests.sim.front import SimulatedFront

@@ -8,8 +8,8 @@ from typing import Final
 
 from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Failed
+from kvorum.cli.progress_bar import Progress
 from kvorum.ctl.session import Session, connect, failed, raw
-from kvorum.progress import Progress
 from kvorum.ranges import end_of_prefix
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)

@@ -12,8 +12,8 @@ import ssl
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.listening import address_text
-from kvorum.log import Logger
+from kvorum.net.listeners import address_text
+from kvorum.telemetry.log import Logger
 from kvorum.wire.tls.contexts import HandshakeFailed
 from kvorum.wire.tls.renewal import Renewed
 

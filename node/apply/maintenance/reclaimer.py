@@ -5,12 +5,12 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.apply.host import Host, Job
 from kvorum.node.apply.mvcc.database import BlobUsage
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.telemetry.log import Logger
 
 GARBAGE_SHARE: Final = 0.4
 MIN_GARBAGE_BYTES: Final = 64 * MIB

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.log import Logger
 from kvorum.node.apply.host import Host, Job
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.errors import describe, is_damage, is_database_error
 from kvorum.node.apply.space import RESERVE_BYTES, is_disk_full
+from kvorum.telemetry.log import Logger
 
 READ_ERROR_S: Final = 10.0
 """An I/O error of a read fails the health checks for this long."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvorum.log import Logger
 from kvorum.node.apply.host import Job
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.errors import is_database_error
+from kvorum.telemetry.log import Logger
 
 FLUSH_REQUESTS: Final = 10_000
 FLUSH_BYTES: Final = 16 << 20

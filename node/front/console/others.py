@@ -13,9 +13,9 @@ import orjson
 
 from kvorum.client.endpoints import Endpoints, parse_endpoint
 from kvorum.client.upstream import Dialing, Upstream, encode
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, said
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import tls
 from kvorum.wire.limits import ClientLimits
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 import orjson
 
 from kvorum import API_VERSION
-from kvorum.clean_paths import redirect
 from kvorum.console.files import ROOT as CONSOLE_ROOT
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
+from kvorum.net.http_paths import redirect
 from kvorum.node.front.console.pages import Console
 from kvorum.node.front.pages.access import Access
 from kvorum.node.front.pages.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
@@ -21,7 +21,7 @@ from kvorum.node.front.pages.member_view import MemberView, States
 from kvorum.node.front.pages.scrapes import Scrapes
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import Figures
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.wire.exchange import JSON, TEXT, Exchange, Request
 
 GATEWAY_ROOT: Final = PREFIX.rstrip("/")

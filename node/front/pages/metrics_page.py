@@ -19,9 +19,9 @@ from prometheus_client.samples import Sample
 from prometheus_client.utils import floatToGoString
 
 from kvorum.errors import CODE_NAMES
-from kvorum.exposition import page_of
 from kvorum.node.front.pages.metrics import process_name
 from kvorum.node.links.stats import SERIES, Figures, Series, SeriesType, add
+from kvorum.telemetry.prometheus import page_of
 
 BARE_COUNTERS: Final = tuple(
     [name for name, series in SERIES.items() if series.type is SeriesType.COUNTER and not name.endswith("_total")]

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from kvorum.node.links.stats import Figures
-from kvorum.process_collector import ReadableProcess
+from kvorum.telemetry.prometheus import ReadableProcess
 
 SUMMED: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes")
 READ: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})

@@ -11,7 +11,7 @@ from kvorum import API_VERSION
 from kvorum.node.front.pages.member_view import MemberView, States
 from kvorum.node.front.pages.metrics import member_figures
 from kvorum.node.links.stats import Figures
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.wire.exchange import Request
 
 CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf-8")

@@ -28,12 +28,12 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from kvorum import methods
 from kvorum.errors import Code
-from kvorum.log import Logger
 from kvorum.node.config import Tracing
 from kvorum.node.front.calls import Sink
 from kvorum.node.front.member import AnyHead, GuardedHandler
 from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans
+from kvorum.telemetry.log import Logger
 from kvorum.urls import split_host_port
 from kvorum.wire.observed import ObservedHandler, ObservedSink, ObservedStream
 from kvorum.wire.routes import StreamHandler

@@ -7,13 +7,13 @@ from collections.abc import Collection
 from typing import Final, Protocol
 
 from kvorum.errors import Code
-from kvorum.log import Level
 from kvorum.node.identity import REMOVED
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.channel import MESSAGE_BYTES, UNSENT_BYTES
 from kvorum.node.raft.peers.codec import decode
 from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused, urls_of
 from kvorum.node.raft.peers.peer import CLOCK, ENTRIES, FORWARD, MESSAGES, PROBE
+from kvorum.telemetry.log import Level
 from kvorum.wire.connection import ConnectionFault
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.head import Head

@@ -8,8 +8,8 @@ from typing import Any, Final
 import orjson
 
 from kvorum import API_VERSION, __version__
-from kvorum.clean_paths import redirect
 from kvorum.errors import Status
+from kvorum.net.http_paths import redirect
 from kvorum.node.capabilities import required_by
 from kvorum.node.corruption import Finding, PeerHash, pack_answer, pack_refusal, read_question
 from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER, REQUIRES_HEADER

@@ -18,7 +18,6 @@ from enum import Enum
 from typing import Final, Protocol
 
 from kvorum.errors import Code
-from kvorum.log import Level
 from kvorum.node.identity import REMOVED
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.raft.core import Message, MessageType
@@ -26,6 +25,7 @@ from kvorum.node.raft.core.messages import payload_bytes
 from kvorum.node.raft.peers.channel import BULK_QUEUE_BYTES, MESSAGE_BYTES
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import PeerIdentity
+from kvorum.telemetry.log import Level
 from kvorum.wire.calls import ClientStream
 from kvorum.wire.client import Channel
 from kvorum.wire.grpc import Metadata, pack_prefix

@@ -16,8 +16,7 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Final, cast
 
-from kvorum.listening import listen_failed, unmapped
-from kvorum.log import Level, Logger
+from kvorum.net.listeners import listen_failed, unmapped
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import Figures
 from kvorum.node.processes.child import Listener
@@ -31,6 +30,7 @@ from kvorum.node.raft.peers.tls import address_refusal, addresses_of, certificat
 from kvorum.node.raft.transport import TransportHandlers
 from kvorum.node.tls import connecting, listening
 from kvorum.pb.rpc_pb2 import Member
+from kvorum.telemetry.log import Level, Logger
 from kvorum.wire.client import Channel
 from kvorum.wire.routes import StreamOpen
 from kvorum.wire.server import AcceptedProtocol, Server, peer_name

@@ -6,9 +6,9 @@ from typing import Final
 
 import orjson
 
-from kvorum.log import Logger
 from kvorum.node.links.stats import Figures, Histogram, add, histogram
 from kvorum.node.snapshot_places import FIGURES, Files
+from kvorum.telemetry.log import Logger
 
 SENDERS_MAX: Final = 64
 """Members with counts of their own. At it: those of others are not counted."""

@@ -12,7 +12,6 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.errors import Code
-from kvorum.log import Logger
 from kvorum.node import snapshot_places as places
 from kvorum.node.links.stats import Figures
 from kvorum.node.raft.core import Message
@@ -29,6 +28,7 @@ from kvorum.node.raft.snapshots.transfer import (
     encode_place,
 )
 from kvorum.node.snapshot_places import Files
+from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.limits import KIB
 from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen

@@ -20,8 +20,6 @@ from typing import Final, TypeVar
 import uvloop
 
 from kvorum.errors import Code
-from kvorum.lifeline import tie_to_parent
-from kvorum.log import Logger, LogSettings
 from kvorum.node.config import PeerTls
 from kvorum.node.raft.peers.channel import CONNECT_TIMEOUT_S, UNSENT_BYTES, peer_channel
 from kvorum.node.raft.snapshots.transfer import (
@@ -37,6 +35,8 @@ from kvorum.node.raft.snapshots.transfer import (
     encode_header,
     is_name,
 )
+from kvorum.runtime.lifeline import tie_to_parent
+from kvorum.telemetry.log import Logger, LogSettings
 from kvorum.wire.client import Call, Channel, RpcError
 from kvorum.wire.limits import KIB, MIB, ClientLimits
 

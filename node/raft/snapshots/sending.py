@@ -8,14 +8,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvorum.log import Logger, LogSettings
 from kvorum.node.config import PeerTls
 from kvorum.node.links.stats import Figures, Histogram, histogram
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.snapshots.sender import Order, main
-from kvorum.spawn import ChildProcess
+from kvorum.runtime.spawn import ChildProcess
+from kvorum.telemetry.log import Logger, LogSettings
 
 PROCESSES_MAX: Final = 3
 """Snapshots on their way at the same time; a process takes 35 MiB of memory, 20 of its own. At it: a further one counts

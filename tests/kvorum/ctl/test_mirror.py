@@ -6,13 +6,13 @@ import itertools
 import pytest
 
 from kvorum import AsyncClient, Client
+from kvorum.cli.progress_bar import Progress
 from kvorum.client.values import KeyValue
 from kvorum.ctl.mirror import Batch, How, Mirror, Names, differences
-from kvorum.progress import Progress
 from loadtest.launcher import wait_until
 from tests.clients.etcdctl import Running
+from tests.kvorum.cli.test_progress_bar import Terminal
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
-from tests.kvorum.test_progress import Terminal
 from tests.servers import start_kvorum, start_reference
 
 

@@ -13,7 +13,7 @@ from kvorum.json.routes import METHODS, PATHS, ROUTES
 from kvorum.node.front.pages.access import Access
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.wire.exchange import Fields
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, FakeUnary, HeldThread, run_inline

@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.side_thread import RunAside
+from kvorum.runtime.side_thread import RunAside
 from kvorum.wire import grpc
 from kvorum.wire.exchange import Request
 from kvorum.wire.server_connection import CancelReason

@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvorum.keepalive import GONE_S, PROBE_S
+from kvorum.net.tcp_keepalive import GONE_S, PROBE_S
 from kvorum.pb import rpc_pb2
 from kvorum.wire import frames
 from kvorum.wire.client import Channel, RpcError

@@ -5,8 +5,6 @@ from collections import deque
 from pathlib import Path
 from typing import Any, NoReturn
 
-from kvorum.lifeline import Lifeline
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.flags import Start, parse
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack, unpack
 from kvorum.node.links.link import UNBOUNDED, Outlet
@@ -14,6 +12,8 @@ from kvorum.node.links.link_zmq import CREDITED
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, REPLY, Op, pack_read
 from kvorum.node.processes.child import ChildContext, HeldFile, Role
 from kvorum.pb.rpc_pb2 import RangeRequest
+from kvorum.runtime.lifeline import Lifeline
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.node.apply.entries import INCARNATION, MEMBER
 
 FRONT = Process.FRONT

@@ -6,7 +6,6 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.lifeline import Lifeline
 from kvorum.node.apply import host, process, space
 from kvorum.node.apply.compactor import MOST_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.figures import ApplyFigures
@@ -41,6 +40,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     PutRequest,
 )
+from kvorum.runtime.lifeline import Lifeline
 from loadtest.launcher import wait_until
 from tests.node.apply.entries import MEMBER, batch, founding, normal
 from tests.node.apply.mvcc.store import StoreUnderTest

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from kvorum.log import Level
 from kvorum.node.config import Config, TlsVersion
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.file_keys import KEYS, Keys
 from kvorum.node.flags.table import FLAGS
+from kvorum.telemetry.log import Level
 from kvorum.urls import Url
 from tests.node.flags.parsed import config, error, run
 

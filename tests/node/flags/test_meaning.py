@@ -4,9 +4,9 @@ from math import inf
 
 import pytest
 
-from kvorum.log import Level
 from kvorum.node.config import AutoCompaction, CompactionMode, MetricsDetail
 from kvorum.node.flags import Start
+from kvorum.telemetry.log import Level
 from kvorum.urls import Url
 from tests.node.flags.parsed import config, run
 

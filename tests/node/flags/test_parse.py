@@ -2,11 +2,11 @@
 
 import pytest
 
-from kvorum.log import Level, LogFormat
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.command_line import shown
 from kvorum.node.flags.table import FLAGS, IGNORED, Standing
 from kvorum.node.flags.values import ValueKind
+from kvorum.telemetry.log import Level, LogFormat
 from kvorum.urls import Url
 from tests.node.flags.parsed import config, error, run
 

@@ -9,7 +9,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.corruption import PeerHash, StoreHash, Told
 from kvorum.node.front.data_checks import DataChecks, MemberHashes, raises_corrupt
 from kvorum.node.front.member import Limits, Member
@@ -19,6 +18,7 @@ from kvorum.node.links.state import StateAsks
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVResponse, ResponseHeader
 from kvorum.pb.rpc_pb2 import Member as Peer
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.fakes import Clock
 from tests.node.front.calls import make_calls
 

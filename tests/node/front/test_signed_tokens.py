@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from kvorum import errors
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.config import AuthTokens, TokenKind
 from kvorum.node.front.signed_tokens import VERIFY_ONLY, SignedTokens, check_keys, load_keys
 from kvorum.node.links.requests import Known, pack_user
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.node.front.test_tokens import Apply
 
 METHODS = [*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA"]

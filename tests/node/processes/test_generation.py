@@ -2,7 +2,6 @@
 
 import pytest
 
-from kvorum.lifeline import Word
 from kvorum.node.processes.generation import (
     FIRST_WORD_LIMIT_S,
     READY_BACK_OFF_S,
@@ -11,6 +10,7 @@ from kvorum.node.processes.generation import (
     GenerationState,
     Restarts,
 )
+from kvorum.runtime.lifeline import Word
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 NAMES = ("apply", "raft", "watch", "front0")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.listening import ListenFailed
+from kvorum.net.listeners import ListenFailed
 from kvorum.node.flags import Start, parse
 from kvorum.node.processes import listeners
 from kvorum.node.processes.child import Listener, Serves

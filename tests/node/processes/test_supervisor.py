@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node import datadir
 from kvorum.node.flags import Start, parse
 from kvorum.node.identity import MemberIdentity, founding_bytes
@@ -22,6 +20,8 @@ from kvorum.node.processes import generation
 from kvorum.node.processes.child import Role
 from kvorum.node.processes.supervisor import Ending, Supervisor
 from kvorum.node.start.first_start import founder
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.launcher import wait_until
 from loadtest.processes import alive
 from tests.node.members import READY, ROLES, TIMEOUT_S, Member

@@ -7,13 +7,13 @@ from pathlib import Path
 import orjson
 import pytest
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.datadir import DataDirError, prepare
 from kvorum.node.identity import MemberIdentity, read_identity
 from kvorum.node.start.bootstrap import FOUNDER, JOINER, Outside, Patience, identify
 from kvorum.node.start.first_start import founder
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import Url, parse_urls
 from tests.node.flags.parsed import config
 

@@ -12,11 +12,11 @@ import orjson
 import pytest
 from dns.resolver import Resolver
 
-from kvorum.dns_services import srv_records
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.net.resolver import ResolveFailed
+from kvorum.net.srv import srv_records
 from kvorum.node.start.discovery_srv import discover
-from kvorum.resolver import ResolveFailed
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 from tests.node.flags.parsed import config, error
 

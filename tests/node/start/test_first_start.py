@@ -8,14 +8,14 @@ from typing import ClassVar
 
 import pytest
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.net.resolver import ResolveFailed
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.start import remote_http
 from kvorum.node.start.first_start import check_founder, check_joiner, check_not_founded, founder, joined
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.pb.rpc_pb2 import MemberAddRequest, MemberListRequest
-from kvorum.resolver import ResolveFailed
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 from loadtest.launcher import Kind, Port, Server
 from tests.calls import Api

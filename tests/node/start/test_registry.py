@@ -6,9 +6,9 @@ from collections.abc import Sequence
 import orjson
 import pytest
 
-from kvorum.endings import StartFailed
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.start.registry import Registered, join
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
 
 ROOT = "/_etcd/registry/t"

@@ -14,12 +14,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.net.self_signed import write_certificate
 from kvorum.node.config import PeerTls
 from kvorum.node.start import remote_http
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember, incompatibility, read_cluster_id, read_members
 from kvorum.node.start.remote_http import ANSWER_MAX_BYTES
-from kvorum.self_signed import write_certificate
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.node.flags.parsed import config
 
 MEMBERS = (

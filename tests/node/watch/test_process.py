@@ -12,13 +12,13 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from kvorum.lifeline import Lifeline, Word, encode
 from kvorum.node.links.events import MarkerAsk, decode_ask, encode_marker, encode_revision
 from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.watches import Create, WatchDelivery, encode_create
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch import process
+from kvorum.runtime.lifeline import Lifeline, Word, encode
 
 DEADLINE_S = 10.0
 

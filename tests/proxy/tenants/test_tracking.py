@@ -6,7 +6,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.methods import AUTHENTICATE, PUT, RANGE
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -24,6 +23,7 @@ from kvorum.proxy.tenants import tenant as tenant_module
 from kvorum.proxy.tenants.namespaces_file import Limits, NamespacesFile, Reader, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tracking import FIRST_PAGE_KEYS, LOOK_PAUSE_S, LOOK_S, PROGRESS_S, RETRY_S, TICK_S, Tracking
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.fakes import Clock
 from tests.proxy.fakes import FakeStream, FakeUpstream
 

@@ -12,7 +12,6 @@ from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.session import LeasingUpstream
 from kvorum.client.leasing.way import LeasingWay
 from kvorum.errors import ApiError, Code
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.methods import DELETE_RANGE, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -29,6 +28,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import grpc
 from tests.fakes import Clock
 from tests.node.apply.mvcc.model import Model

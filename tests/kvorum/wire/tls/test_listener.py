@@ -15,7 +15,7 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire.tls import Renewed, server_context
 from kvorum.wire.tls import listener as module
 from kvorum.wire.tls.files import read_revoked

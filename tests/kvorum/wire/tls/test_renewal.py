@@ -7,7 +7,7 @@ from typing import Any
 import orjson
 import pytest
 
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire.tls import Renewed
 from kvorum.wire.tls.renewal import RETRY_S
 

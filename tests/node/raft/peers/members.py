@@ -9,13 +9,13 @@ from typing import Any
 import orjson
 import uvloop
 
-from kvorum.log import Level, LogFormat, Logger
 from kvorum.node.config import PeerTls
 from kvorum.node.processes.child import Listener, Serves
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
 from kvorum.pb.rpc_pb2 import Member
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
 from kvorum.wire.routes import StreamOpen
 

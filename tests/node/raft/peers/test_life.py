@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.listening import ListenFailed
+from kvorum.net.listeners import ListenFailed
 from kvorum.node.raft.core import ConfState, Message, MessageType, Snapshot
 from kvorum.node.raft.peers.channel import peer_channel
 from kvorum.node.raft.peers.identity import PeerIdentity

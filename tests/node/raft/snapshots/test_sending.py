@@ -11,7 +11,7 @@ from typing import cast
 
 import pytest
 
-from kvorum.log import LogSettings
+from kvorum.net.self_signed import write_certificate
 from kvorum.node.config import PeerTls
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
@@ -26,7 +26,7 @@ from kvorum.node.raft.snapshots.sending import PROCESSES_MAX, SnapshotSending, p
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_place
 from kvorum.node.snapshot_places import RECEIVED, RECEIVING, place
-from kvorum.self_signed import write_certificate
+from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
 from tests.node.apply.shell import Lines
 from tests.node.raft.peers.certificates import NO_TLS

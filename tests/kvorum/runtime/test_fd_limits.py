@@ -11,9 +11,9 @@ from pathlib import Path
 import orjson
 import pytest
 
-from kvorum import descriptors
-from kvorum.descriptors import WARN_AGAIN_S, FdWatch, fds_in_use, raise_fd_limit
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.runtime import fd_limits
+from kvorum.runtime.fd_limits import WARN_AGAIN_S, FdWatch, fds_in_use, raise_fd_limit
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest import processes
 from loadtest.launcher import Kind, Server, wait_until
 from loadtest.proxies import Proxy
@@ -38,7 +38,7 @@ def test_they_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
             def stat(self) -> "OlderPath":
                 return self
 
-        monkeypatch.setattr(descriptors, "Path", OlderPath)
+        monkeypatch.setattr(fd_limits, "Path", OlderPath)
         assert fds_in_use() > 20
 
 

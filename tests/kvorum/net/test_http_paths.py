@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.clean_paths import redirect
+from kvorum.net.http_paths import redirect
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum import log_rotation
-from kvorum.log import Logger, LogSettings
-from kvorum.log_rotation import DAY_S, Backup, Cleaning, RotatingFile, Rotation, backup_name, backups, plan
+from kvorum.telemetry import log_rotation
+from kvorum.telemetry.log import Logger, LogSettings
+from kvorum.telemetry.log_rotation import DAY_S, Backup, Cleaning, RotatingFile, Rotation, backup_name, backups, plan
 
 NOW_S = 1_700_000_000.123
 """2023-11-14T22:13:20.123Z"""
@@ -217,7 +217,7 @@ class TestCompression:
 
 WRITER = """
 import sys
-from kvorum.log_rotation import RotatingFile, Rotation
+from kvorum.telemetry.log_rotation import RotatingFile, Rotation
 file = RotatingFile(sys.argv[1], Rotation(max_size_bytes=5_000, compress=True), aside=lambda work: work())
 print("ready", flush=True)
 sys.stdin.readline()

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.log import Logger
+from kvorum.telemetry.log import Logger
 
 PATIENCE_S: Final = 30.0
 """By default, for all names together, counted from the first that is asked for."""

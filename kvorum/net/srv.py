@@ -8,7 +8,7 @@ from dns.name import Name, from_text, root
 from dns.rdtypes.IN.SRV import SRV
 from dns.resolver import NXDOMAIN, NoAnswer, Resolver
 
-from kvorum.resolver import ResolveFailed
+from kvorum.net.resolver import ResolveFailed
 
 LIFETIME_S = 5.0
 """For all attempts at one name."""

@@ -15,7 +15,7 @@ from typing import Final
 
 import orjson
 
-from kvorum.log_rotation import RotatingFile, Rotation
+from kvorum.telemetry.log_rotation import RotatingFile, Rotation
 
 
 class Level(IntEnum):

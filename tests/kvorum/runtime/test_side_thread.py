@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.side_thread import SideThread
+from kvorum.runtime.side_thread import SideThread
 
 WAIT_S = 10.0
 

@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from kvorum.go_flags import INT, UINT, UINT32, Command, duration, number, run, string, strings, switch
+from kvorum.cli.go_flags import INT, UINT, UINT32, Command, duration, number, run, string, strings, switch
 
 
 @click.command(cls=Command)

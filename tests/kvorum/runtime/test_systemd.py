@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.init_daemon import notify_ready, notify_stopping
-from kvorum.log import Level, LogFormat, Logger
+from kvorum.runtime.systemd import notify_ready, notify_stopping
+from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.launcher import Kind, Server
 from loadtest.proxies import Gateway, Proxy
 

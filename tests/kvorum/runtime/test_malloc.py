@@ -7,7 +7,7 @@ from loadtest import processes
 from loadtest.launcher import wait_until
 
 BURST = """
-from kvorum import malloc
+from kvorum.runtime import malloc
 malloc.TRIM_INTERVAL_S = 0.05
 malloc.keep_large_buffers()
 buffers = [b"x" * (1 << 20) for _ in range(200)]

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from kvorum.progress import CELLS, Progress
+from kvorum.cli.progress_bar import CELLS, Progress
 
 
 class Terminal(io.StringIO):

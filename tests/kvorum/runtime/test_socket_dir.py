@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.socket_dir import SOCKET_NAME_MAX_BYTES, make_socket_dir, shared_places
+from kvorum.runtime.socket_dir import SOCKET_NAME_MAX_BYTES, make_socket_dir, shared_places
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvorum.log import Logger
+from kvorum.telemetry.log import Logger
 
 WARN_AGAIN_S: Final = 60.0
 

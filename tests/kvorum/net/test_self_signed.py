@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from kvorum.self_signed import YEARS_MAX, write_certificate
+from kvorum.net.self_signed import YEARS_MAX, write_certificate
 
 
 @pytest.mark.parametrize("years", [1, 9000, 2**64 - 1])

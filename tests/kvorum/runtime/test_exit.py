@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from kvorum.endings import die_by
+from kvorum.runtime.exit import die_by
 
 
 def test_the_status_is_death_by_the_signal() -> None:
-    program = "import signal; from kvorum.endings import die_by; signal.signal(15, print); die_by(15)"
+    program = "import signal; from kvorum.runtime.exit import die_by; signal.signal(15, print); die_by(15)"
     assert subprocess.run([sys.executable, "-c", program], timeout=30).returncode == -signal.SIGTERM
 
 

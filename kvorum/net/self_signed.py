@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from kvorum.log import Logger
-from kvorum.spawn import ChildProcess
+from kvorum.runtime.spawn import ChildProcess
+from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 if TYPE_CHECKING:

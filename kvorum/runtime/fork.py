@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.spawn import stop_signals_blocked
+from kvorum.runtime.spawn import stop_signals_blocked
 
 if TYPE_CHECKING:  # the same code as multiprocess, which comes without types
     from multiprocessing import context, popen_fork, util

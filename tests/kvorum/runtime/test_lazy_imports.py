@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import sys
-from kvorum.later import leave_for_later
+from kvorum.runtime.lazy_imports import leave_for_later
 leave_for_later()
 leave_for_later()
 import inspect

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from kvorum.fork import ForkedProcess
+from kvorum.runtime.fork import ForkedProcess
 
 LOADED = {"by": "the parent"}
 

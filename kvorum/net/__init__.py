@@ -1,0 +1,1 @@
+"""Listening sockets, DNS, certificates and other network helpers."""
