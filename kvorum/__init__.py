@@ -4,10 +4,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
-    from kvorum.client.blocking import Client
-    from kvorum.client.blocking_holding import Lock, Term
-    from kvorum.client.blocking_leases import Lease
-    from kvorum.client.blocking_recipes import (
+    from kvorum.client.blocking.client import Client
+    from kvorum.client.blocking.leases import Lease
+    from kvorum.client.blocking.locks import Lock, Term
+    from kvorum.client.blocking.recipes import (
         Attempt,
         Barrier,
         DoubleBarrier,
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
         Queue,
         Service,
     )
-    from kvorum.client.blocking_watching import Watch, WatchReplies
-    from kvorum.client.faults import (
+    from kvorum.client.blocking.watch import Watch, WatchReplies
+    from kvorum.client.exceptions import (
         AuthError,
         Busy,
         Closed,
@@ -41,16 +41,16 @@ if TYPE_CHECKING:
         Timeout,
         Unavailable,
     )
-    from kvorum.client.holding import AsyncLock, AsyncTerm
     from kvorum.client.leases import AsyncLease
-    from kvorum.client.live import AsyncLive
-    from kvorum.client.meeting import AsyncBarrier, AsyncDoubleBarrier
-    from kvorum.client.mirroring import AsyncMirror
     from kvorum.client.operations import Condition, Delete, Get, Key, Operation, Put, Txn, exists, missing
-    from kvorum.client.queues import AsyncPriorityQueue, AsyncQueue
-    from kvorum.client.services import Address, AsyncService
+    from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
+    from kvorum.client.recipes.live import AsyncLive
+    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
+    from kvorum.client.recipes.mirror import AsyncMirror
+    from kvorum.client.recipes.naming import Address, AsyncService
+    from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
+    from kvorum.client.recipes.stm import AsyncAttempt
     from kvorum.client.settings import TLS
-    from kvorum.client.transactions import AsyncAttempt
     from kvorum.client.values import (
         Alarm,
         Change,
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
         StoreHash,
         Written,
     )
-    from kvorum.client.watching import AsyncWatch, AsyncWatchReplies
+    from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
     from kvorum.wire.limits import ClientLimits
 
 __all__ = [
@@ -89,22 +89,22 @@ API_VERSION: Final = "3.7.0"
 
 _MODULES: Final = {
     "kvorum.client.aio": "AsyncClient",
-    "kvorum.client.blocking": "Client",
-    "kvorum.client.blocking_holding": "Lock Term",
-    "kvorum.client.blocking_leases": "Lease",
-    "kvorum.client.blocking_recipes": "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Service",
-    "kvorum.client.blocking_watching": "Watch WatchReplies",
+    "kvorum.client.blocking.client": "Client",
+    "kvorum.client.blocking.locks": "Lock Term",
+    "kvorum.client.blocking.leases": "Lease",
+    "kvorum.client.blocking.recipes": "Attempt Barrier DoubleBarrier Live Mirror PriorityQueue Queue Service",
+    "kvorum.client.blocking.watch": "Watch WatchReplies",
     "kvorum.client.settings": "TLS",
-    "kvorum.client.transactions": "AsyncAttempt",
-    "kvorum.client.holding": "AsyncLock AsyncTerm",
+    "kvorum.client.recipes.stm": "AsyncAttempt",
+    "kvorum.client.recipes.locks": "AsyncLock AsyncTerm",
     "kvorum.client.leases": "AsyncLease",
-    "kvorum.client.live": "AsyncLive",
-    "kvorum.client.meeting": "AsyncBarrier AsyncDoubleBarrier",
-    "kvorum.client.mirroring": "AsyncMirror",
-    "kvorum.client.queues": "AsyncPriorityQueue AsyncQueue",
-    "kvorum.client.services": "Address AsyncService",
-    "kvorum.client.watching": "AsyncWatch AsyncWatchReplies",
-    "kvorum.client.faults": (
+    "kvorum.client.recipes.live": "AsyncLive",
+    "kvorum.client.recipes.barriers": "AsyncBarrier AsyncDoubleBarrier",
+    "kvorum.client.recipes.mirror": "AsyncMirror",
+    "kvorum.client.recipes.queues": "AsyncPriorityQueue AsyncQueue",
+    "kvorum.client.recipes.naming": "Address AsyncService",
+    "kvorum.client.watch": "AsyncWatch AsyncWatchReplies",
+    "kvorum.client.exceptions": (
         "AuthError Busy Closed Compacted Conflict Corrupt EtcdError FutureRevision InvalidRequest LeaseNotFound "
         "LockError LockLost LockTimeout LoginFailed NoSpace NotLeader PermissionDenied Refused RolledBack Timeout "
         "Unavailable"

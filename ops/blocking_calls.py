@@ -1,6 +1,6 @@
 """Writes the blocking face of the client library's calls from the asyncio one: same names, arguments and docstrings.
 
-python -m ops.blocking_calls > kvorum/client/blocking_calls.py
+python -m ops.blocking_calls > kvorum/client/blocking/calls.py
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final
 
 SOURCES: Final = (
-    ("keys", "KeyCalls"),
-    ("administration", "AdministrationCalls"),
-    ("users", "UserCalls"),
+    ("kv", "KeyCalls"),
+    ("cluster", "AdministrationCalls"),
+    ("auth", "UserCalls"),
 )
 
 IN_LOOP: Final = ("snapshot",)
@@ -31,11 +31,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
-    from kvorum.client.asking import Timeout
+    from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    from kvorum.client.calls.auth import Access
+    from kvorum.client.interfaces import Timeout
     from kvorum.client.operations import Condition, Operation
     from kvorum.client.requests import LeaseId, Sort
-    from kvorum.client.shortcut_calls import ShortcutCalls
-    from kvorum.client.users import Access
     from kvorum.client.values import (
         Alarm,
         Deleted,
@@ -78,7 +78,7 @@ def render() -> str:
     """The module's text."""
     parts = [HEAD]
     for name, kind in SOURCES:
-        tree = ast.parse(Path(f"kvorum/client/{name}.py").read_text(encoding="utf-8"))
+        tree = ast.parse(Path(f"kvorum/client/calls/{name}.py").read_text(encoding="utf-8"))
         (found,) = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.name == kind]
         parts += [
             _method(node)
@@ -87,7 +87,7 @@ def render() -> str:
         ]
     text = "\n".join(parts)
     ruff = Path(sys.executable).parent / "ruff"
-    command = [str(ruff), "format", "--stdin-filename", "kvorum/client/blocking_calls.py", "-"]
+    command = [str(ruff), "format", "--stdin-filename", "kvorum/client/blocking/calls.py", "-"]
     return subprocess.run(command, input=text, capture_output=True, text=True, check=True).stdout
 
 

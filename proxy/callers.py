@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from functools import partial
 from typing import Final
 
-from kvorum.client.upstream import encode
+from kvorum.client.transport.upstream import encode
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.passage import Later, Passage, enter

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvorum.client.upstream import PATIENCE_S
-from kvorum.client.way import Call, Way
+from kvorum.client.transport.interfaces import Call, Way
+from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.proxy.callers import Caller, Callers

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvorum.client.endpoints import Endpoint, parse_endpoint
+from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_url, split_host_port
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import h11
 
-from kvorum.client.endpoints import Endpoint
+from kvorum.client.transport.endpoints import Endpoint
 from kvorum.urls import split_host_port
 
 TIMEOUT_S: Final = 10.0

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum import errors
-from kvorum.client.upstream import Upstream
+from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import Code
 from kvorum.methods import RANGE, WATCH
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse

@@ -13,7 +13,7 @@ from functools import partial
 from typing import ClassVar, Final
 
 from kvorum import errors
-from kvorum.client.way import Call
+from kvorum.client.transport.interfaces import Call
 from kvorum.errors import ApiError, Code
 from kvorum.methods import DELETE_RANGE, TXN
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest

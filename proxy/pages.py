@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 
 import orjson
 
-from kvorum.client.endpoints import Endpoint
-from kvorum.client.upstream import Upstream
+from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.upstream import Upstream
 from kvorum.net.http_paths import redirect
 from kvorum.proxy import health
 from kvorum.proxy.fetch import FetchFailed, fetch

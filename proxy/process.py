@@ -13,10 +13,10 @@ from typing import Any, Final, Protocol
 
 import uvloop
 
-from kvorum.client.endpoints import Endpoint, Endpoints
-from kvorum.client.probes import Probes
-from kvorum.client.sync import Sync
-from kvorum.client.upstream import Dialing, Upstream
+from kvorum.client.transport.endpoint_sync import Sync
+from kvorum.client.transport.endpoints import Endpoint, Endpoints
+from kvorum.client.transport.health import Probes
+from kvorum.client.transport.upstream import Dialing, Upstream
 from kvorum.json.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics

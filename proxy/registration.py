@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import orjson
 
-from kvorum.client.replies import read_as
-from kvorum.client.upstream import PATIENCE_S
-from kvorum.client.way import Calls, Stream
+from kvorum.client.transport.interfaces import Calls, Stream
+from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import ApiError
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST, PUT, RANGE, WATCH
 from kvorum.pb.mvcc_pb2 import Event

@@ -17,9 +17,9 @@ from typing import Protocol
 from kvorum import errors
 from kvorum import methods as paths
 from kvorum.client.leasing.guards import LeasingKeys
-from kvorum.client.leasing.way import LeasingWay
-from kvorum.client.upstream import Upstream
-from kvorum.client.way import Way
+from kvorum.client.leasing.transport import LeasingWay
+from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import LEASE_REVOKE
 from kvorum.proxy import calls
 from kvorum.proxy.cache.learning import Learner

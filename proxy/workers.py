@@ -90,7 +90,7 @@ def _check(read: Callable[[], object]) -> None:
 def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
     if not config.discovery_srv:
         return config
-    from kvorum.client.discovery import discover
+    from kvorum.client.transport.discovery import discover
     from kvorum.net.srv import srv_records  # with a large library
 
     found = discover(config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger)

@@ -9,27 +9,27 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from google.protobuf.message import Message
 
-from kvorum.client.administration import AdministrationCalls
-from kvorum.client.asking import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout
-from kvorum.client.keys import KeyCalls, pages
+from kvorum.client.calls.auth import UserCalls
+from kvorum.client.calls.cluster import AdministrationCalls
+from kvorum.client.calls.kv import KeyCalls, pages
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout
 from kvorum.client.requests import span, watch_request
 from kvorum.client.settings import TLS, Settings
-from kvorum.client.users import UserCalls
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.client.core import Core
-    from kvorum.client.holding import AsyncLock, AsyncTerm
     from kvorum.client.leases import AsyncLease, Renewals
-    from kvorum.client.live import AsyncLive
-    from kvorum.client.meeting import AsyncBarrier, AsyncDoubleBarrier
-    from kvorum.client.mirroring import AsyncMirror
-    from kvorum.client.queues import AsyncPriorityQueue, AsyncQueue
-    from kvorum.client.services import AsyncService
-    from kvorum.client.transactions import AsyncAttempt, Level
-    from kvorum.client.watching import AsyncWatch, AsyncWatchReplies
+    from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
+    from kvorum.client.recipes.live import AsyncLive
+    from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
+    from kvorum.client.recipes.mirror import AsyncMirror
+    from kvorum.client.recipes.naming import AsyncService
+    from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
+    from kvorum.client.recipes.stm import AsyncAttempt, Level
+    from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
     from kvorum.wire.limits import ClientLimits
 
 Q = TypeVar("Q", bound=Message)
@@ -123,7 +123,7 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
     ) -> AsyncWatch:
         """The changes of a key or a range: those after revision `after`, or from now on. `previous`: with what was
         there before."""
-        from kvorum.client.watching import AsyncWatch
+        from kvorum.client.watch import AsyncWatch
 
         where = span(key, prefix, start, end)
         request = watch_request(where, after=after, previous=previous, puts=puts, deletes=deletes)
@@ -142,19 +142,19 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
     def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
         """A lock: `async with db.lock("deploy") as lock`. It waits for as long as it takes, or `wait` seconds. A holder
         that dies loses it after `ttl` seconds."""
-        from kvorum.client.holding import lock
+        from kvorum.client.recipes.locks import lock
 
         return lock(self._core, partial(self.lease, ttl), name, wait)
 
     def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
         """Held by any number at a time, but not while somebody has the `write_lock` of the name."""
-        from kvorum.client.holding import shared_lock
+        from kvorum.client.recipes.locks import shared_lock
 
         return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=False)
 
     def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
         """Held by one alone, while nobody has a `read_lock` of the name."""
-        from kvorum.client.holding import shared_lock
+        from kvorum.client.recipes.locks import shared_lock
 
         return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=True)
 
@@ -162,20 +162,20 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
         self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None
     ) -> AsyncTerm:
         """Stand for election: `async with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
-        from kvorum.client.holding import campaign
+        from kvorum.client.recipes.locks import campaign
 
         return campaign(self._core, partial(self.lease, ttl), name, value, wait)
 
     async def leader(self, name: Text, *, timeout: Timeout = ...) -> KeyValue | None:
         """Who leads now: the value is what was announced."""
-        from kvorum.client.holding import leader
+        from kvorum.client.recipes.locks import leader
 
         return await leader(self._core, name, timeout)
 
     def leaders(self, name: Text) -> AsyncIterator[KeyValue]:
         """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
         quickly may be left out."""
-        from kvorum.client.holding import leaders
+        from kvorum.client.recipes.locks import leaders
 
         return leaders(self._core, name)
 
@@ -183,31 +183,31 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
 
     def live(self, prefix: Text = b"") -> AsyncLive:
         """All keys with a prefix as a dictionary that keeps itself up to date: `async with db.live("cfg/") as cfg`."""
-        from kvorum.client.live import AsyncLive
+        from kvorum.client.recipes.live import AsyncLive
 
         return AsyncLive(self._core, prefix)
 
     def barrier(self, name: Text) -> AsyncBarrier:
         """Where all wait while somebody holds it."""
-        from kvorum.client.meeting import AsyncBarrier
+        from kvorum.client.recipes.barriers import AsyncBarrier
 
         return AsyncBarrier(self._core, name)
 
     def double_barrier(self, name: Text, count: int, *, ttl: int = DEFAULT_TTL_S) -> AsyncDoubleBarrier:
         """Where `count` processes begin together, and end together."""
-        from kvorum.client.meeting import AsyncDoubleBarrier
+        from kvorum.client.recipes.barriers import AsyncDoubleBarrier
 
         return AsyncDoubleBarrier(self._core, partial(self.lease, ttl), name, count)
 
     def queue(self, name: Text) -> AsyncQueue:
         """First in, first out."""
-        from kvorum.client.queues import AsyncQueue
+        from kvorum.client.recipes.queues import AsyncQueue
 
         return AsyncQueue(self._core, name)
 
     def priority_queue(self, name: Text) -> AsyncPriorityQueue:
         """The lowest number first."""
-        from kvorum.client.queues import AsyncPriorityQueue
+        from kvorum.client.recipes.queues import AsyncPriorityQueue
 
         return AsyncPriorityQueue(self._core, name)
 
@@ -216,20 +216,20 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
     ) -> Callable[P, Coroutine[Any, Any, T]]:
         """Make a function a transaction: what it reads and writes through its first argument is done all or not at all,
         and it runs again when others were faster. It must have no other effects."""
-        from kvorum.client.transactions import atomic
+        from kvorum.client.recipes.stm import atomic
 
         return atomic(self._core, function, level)
 
     def namespace(self, prefix: Text) -> AsyncClient:
         """The keys with a prefix as if they were all. It shares this client's connections."""
-        from kvorum.client.namespaces import PrefixedCore
+        from kvorum.client.layers.namespace import PrefixedCore
 
         return client_of(PrefixedCore(self._core, to_bytes(prefix)))
 
     def ordered(self) -> AsyncClient:
         """The same keys, read so that no answer is older than one before: for serializable reads, which may reach a
         member that lags. It shares this client's connections."""
-        from kvorum.client.ordering import OrderedCore
+        from kvorum.client.layers.ordering import OrderedCore
 
         return client_of(OrderedCore(self._core))
 
@@ -237,8 +237,8 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
         """The same keys, of which those that it reads are kept in memory while nobody else writes them. All who write
         them must do so by a client or a proxy with leasing, and the same prefix for its own keys. Close it to give up
         what it has. Raises TypeError for a client that is such a view itself."""
+        from kvorum.client.layers.base import CoreView
         from kvorum.client.leasing.core import LeasingCore
-        from kvorum.client.views import CoreView
 
         if isinstance(self._core, CoreView):
             raise TypeError("ask the client itself for leasing, and the result for a namespace")
@@ -246,13 +246,13 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
 
     def service(self, name: Text) -> AsyncService:
         """Where the instances of a service listen, as gRPC programs in Go keep it."""
-        from kvorum.client.services import AsyncService
+        from kvorum.client.recipes.naming import AsyncService
 
         return AsyncService(self._core, name)
 
     def mirror(self, prefix: Text = b"", *, revision: int = 0) -> AsyncMirror:
         """Everything under a prefix, then all that changes there."""
-        from kvorum.client.mirroring import AsyncMirror
+        from kvorum.client.recipes.mirror import AsyncMirror
 
         return AsyncMirror(self._core, prefix, revision)
 
@@ -278,7 +278,7 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
     ) -> AsyncWatchReplies:
         """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
         revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
-        from kvorum.client.watching import AsyncWatchReplies
+        from kvorum.client.watch import AsyncWatchReplies
 
         return AsyncWatchReplies(self._core, request, progress=progress, seen=seen)
 

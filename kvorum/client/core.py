@@ -15,9 +15,8 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.api import Method, StreamingMethod
-from kvorum.client.asking import DEFAULT_TIMEOUT_S, Deadline, Timeout
-from kvorum.client.endpoints import Endpoint, Endpoints, parse_endpoint
-from kvorum.client.faults import (
+from kvorum.client.credentials import ANYWHERE
+from kvorum.client.exceptions import (
     NOT_APPLIED,
     TOKEN_REFUSED,
     Closed,
@@ -27,12 +26,13 @@ from kvorum.client.faults import (
     may_be_applied,
     needs_failover,
 )
-from kvorum.client.faults import Timeout as TimedOut
-from kvorum.client.identity import ANYWHERE
-from kvorum.client.replies import unreadable
+from kvorum.client.exceptions import Timeout as TimedOut
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.settings import PythonLog, Settings, log
-from kvorum.client.silence import Silence
-from kvorum.client.upstream import Awaited, Dialing, Upstream
+from kvorum.client.transport.endpoints import Endpoint, Endpoints, parse_endpoint
+from kvorum.client.transport.health import Silence
+from kvorum.client.transport.replies import unreadable
+from kvorum.client.transport.upstream import Awaited, Dialing, Upstream
 from kvorum.errors import AUTH_NOT_ENABLED, Code
 from kvorum.methods import AUTHENTICATE, KEEP_ALIVE, REPEATABLE
 from kvorum.pb import rpc_pb2 as rpc

@@ -16,11 +16,11 @@ from typing import Final, Self
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.asking import Timeout, lost_at
+from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.core import Core
-from kvorum.client.faults import TOKEN_REFUSED, EtcdError, LeaseNotFound, Unavailable
-from kvorum.client.faults import Timeout as TimedOut
-from kvorum.client.granting import grant, revoke
+from kvorum.client.exceptions import TOKEN_REFUSED, EtcdError, LeaseNotFound, Unavailable
+from kvorum.client.exceptions import Timeout as TimedOut
+from kvorum.client.interfaces import Timeout, lost_at
 from kvorum.client.settings import log
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc

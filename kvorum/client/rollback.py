@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from kvorum.client.faults import Compacted, FutureRevision
+from kvorum.client.exceptions import Compacted, FutureRevision
 from kvorum.pb import rpc_pb2 as rpc
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.client.endpoints import Endpoint, parse_endpoint
-from kvorum.client.identity import Identity
+from kvorum.client.credentials import Identity
+from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.wire.limits import ClientLimits
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """What `lock` and `elect` hold, and whom they wait for, by threads that wait: no event loop.
 
 To start one takes longer than all else that these commands do. The recipes are those of the client library, see
-`kvorum.client.recipes`; here their requests are single calls, and their waits watches of the thread that asks.
+`kvorum.client.recipes.protocol`; here their requests are single calls, and their waits watches of the thread that asks.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvorum.client import recipes
-from kvorum.client.asking import lost_at
-from kvorum.client.faults import Busy, Compacted, EtcdError, LeaseNotFound, LockLost, Timeout, Unavailable
-from kvorum.client.recipes import NextEvent, Place, Steps, Tell
+from kvorum.client.exceptions import Busy, Compacted, EtcdError, LeaseNotFound, LockLost, Timeout, Unavailable
+from kvorum.client.interfaces import lost_at
+from kvorum.client.recipes import protocol
+from kvorum.client.recipes.protocol import NextEvent, Place, Steps, Tell
 from kvorum.ctl.methods import method_of
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchResponse
 
 if TYPE_CHECKING:
     from kvorum import Client
-    from kvorum.client.blocking_watching import WatchReplies
+    from kvorum.client.blocking.watch import WatchReplies
     from kvorum.pb.mvcc_pb2 import KeyValue
     from kvorum.pb.rpc_pb2 import ResponseHeader
 
@@ -79,7 +79,7 @@ class Held:
             self._lives(began, self._ttl)
             self._renewing = threading.Thread(target=self._renew, name="kvorumctl-lease", daemon=True)
             self._renewing.start()
-            steps = recipes.acquire(self._name, self._lease, self._value)
+            steps = protocol.acquire(self._name, self._lease, self._value)
             self._place = carry_out(self._client, steps, self.lost)
         except ApiError as error:
             self._give_back()
@@ -93,7 +93,7 @@ class Held:
         place = self._place
         if place is not None:
             with suppress(LockLost):  # the renewals noticed it first
-                carry_out(self._client, recipes.until_lost(place), self.lost)
+                carry_out(self._client, protocol.until_lost(place), self.lost)
             self.lost.set()
 
     def release(self) -> None:
@@ -142,7 +142,7 @@ class Held:
 
 def leaders(client: Client, name: bytes) -> Iterator[KeyValue]:
     """The leader there is, then each new one or new value; see `AsyncClient.leaders`."""
-    steps = recipes.observe(name)
+    steps = protocol.observe(name)
     answer: Any = None
     while True:
         want = steps.send(answer)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
-from kvorum.client.faults import EtcdError, LockLost
+from kvorum.client.exceptions import EtcdError, LockLost
 from kvorum.ctl.holding import Held, leaders
 from kvorum.ctl.key_output import fields_range, simple_range
 from kvorum.ctl.session import Session, failed, raw

@@ -20,7 +20,7 @@ from kvorum.cli.progress_bar import Progress
 from kvorum.cli.quoting import quoted
 from kvorum.cli.terminal import supports_escapes
 from kvorum.client import api
-from kvorum.client.faults import RolledBack
+from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.leases_carried import PAUSE_S, Leases, for_each, patiently
 from kvorum.ctl.session import Session, access, connect, failed, raw

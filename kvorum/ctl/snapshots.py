@@ -9,7 +9,7 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed, reason
 from kvorum.cli.progress_bar import Progress
 from kvorum.client import api
-from kvorum.client.snapshots import save as write
+from kvorum.client.calls.snapshot import save as write
 from kvorum.client.values import Snapshot
 from kvorum.ctl.session import Session, connect, failed
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse

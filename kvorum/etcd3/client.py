@@ -10,11 +10,11 @@ from typing import IO, Any, Final, NamedTuple, Self
 
 from kvorum.client import api
 from kvorum.client.api import Method, Q, R
-from kvorum.client.asking import DEFAULT_TIMEOUT_S
-from kvorum.client.blocking import Client
-from kvorum.client.blocking_watching import WatchReplies
-from kvorum.client.faults import Closed, EtcdError, InvalidRequest
-from kvorum.client.faults import Timeout as TimedOut
+from kvorum.client.blocking.client import Client
+from kvorum.client.blocking.watch import WatchReplies
+from kvorum.client.exceptions import Closed, EtcdError, InvalidRequest
+from kvorum.client.exceptions import Timeout as TimedOut
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S
 from kvorum.client.settings import TLS, log
 from kvorum.errors import EMPTY_KEY
 from kvorum.etcd3.endpoints import Endpoint, GrpcOptions, tls_of

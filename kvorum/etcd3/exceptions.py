@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvorum.client import faults
+from kvorum.client import exceptions
 from kvorum.errors import Code
 
 
@@ -55,13 +55,13 @@ class LockNotAcquired(Etcd3Exception):
     """`with` could not have the lock. python-etcd3 would run the block without it."""
 
 
-def translated(error: faults.EtcdError) -> Exception:
+def translated(error: exceptions.EtcdError) -> Exception:
     """The same as python-etcd3 has it; what that has no name for stays as it is."""
-    if isinstance(error, faults.Compacted):
+    if isinstance(error, exceptions.Compacted):
         return RevisionCompactedError(error.revision)
-    if isinstance(error, faults.Unavailable):
+    if isinstance(error, exceptions.Unavailable):
         return ConnectionFailedError(str(error))
-    if isinstance(error, faults.Timeout):
+    if isinstance(error, exceptions.Timeout):
         return ConnectionTimeoutError(str(error))
     if error.code == Code.INTERNAL:
         return InternalServerError(str(error))
@@ -75,7 +75,7 @@ def translating() -> Iterator[None]:
     """Errors that leave it are python-etcd3's."""
     try:
         yield
-    except faults.EtcdError as error:
+    except exceptions.EtcdError as error:
         other = translated(error)
         if other is error:
             raise

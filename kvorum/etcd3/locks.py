@@ -9,7 +9,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from kvorum.client.faults import LeaseNotFound
+from kvorum.client.exceptions import LeaseNotFound
 from kvorum.etcd3.exceptions import LockNotAcquired, RevisionCompactedError, WatchTimedOut
 from kvorum.etcd3.leases import Lease
 from kvorum.pb import rpc_pb2 as rpc

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Final, Never
 
-from kvorum.client.endpoints import parse_endpoint
+from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.durations import format_duration
 from kvorum.node.config import PeerTls
 from kvorum.node.flags.gates import LEASE_CHECKPOINT, LEASE_CHECKPOINT_PERSIST

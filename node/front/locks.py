@@ -1,4 +1,4 @@
-"""The Lock and Election services: the recipes of `kvorum/client/recipes.py`, carried out at this member.
+"""The Lock and Election services: the recipes of `kvorum/client/recipes/protocol.py`, carried out at this member.
 
 What a recipe wants of keys and leases goes through the member's own services, with the caller's rights (A31). What it
 waits for are watches on a stream that no client sees. So a call that waits costs what a watch of one client costs, and
@@ -13,8 +13,8 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors, methods
-from kvorum.client import recipes
-from kvorum.client.recipes import NextEvent, Recipe, Tell
+from kvorum.client.recipes import protocol
+from kvorum.client.recipes.protocol import NextEvent, Recipe, Tell
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.node.front import kv, lease
 from kvorum.node.front.calls import Sink
@@ -47,12 +47,12 @@ REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
 """What recipes ask: the method and its reply."""
 
 RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
-    methods.LOCK: (LockRequest, lambda asked: recipes.lock(asked.name, asked.lease)),
-    methods.UNLOCK: (UnlockRequest, lambda asked: recipes.unlock(asked.key)),
-    methods.CAMPAIGN: (CampaignRequest, lambda asked: recipes.campaign(asked.name, asked.lease, asked.value)),
-    methods.PROCLAIM: (ProclaimRequest, lambda asked: recipes.proclaim(_leader(asked), asked.value)),
-    methods.RESIGN: (ResignRequest, lambda asked: recipes.resign(_leader(asked))),
-    methods.LEADER: (LeaderRequest, lambda asked: recipes.leader_of(asked.name)),
+    methods.LOCK: (LockRequest, lambda asked: protocol.lock(asked.name, asked.lease)),
+    methods.UNLOCK: (UnlockRequest, lambda asked: protocol.unlock(asked.key)),
+    methods.CAMPAIGN: (CampaignRequest, lambda asked: protocol.campaign(asked.name, asked.lease, asked.value)),
+    methods.PROCLAIM: (ProclaimRequest, lambda asked: protocol.proclaim(_leader(asked), asked.value)),
+    methods.RESIGN: (ResignRequest, lambda asked: protocol.resign(_leader(asked))),
+    methods.LEADER: (LeaderRequest, lambda asked: protocol.leader_of(asked.name)),
 }
 """The unary methods: their request, and what answers it."""
 
@@ -266,7 +266,7 @@ class Observation:
 
     def _begin(self, user: bytes, name: bytes) -> None:
         if not self._over:
-            self._run = Run(self._locks, self._caller._replace(user=user), recipes.observe(name), self)
+            self._run = Run(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
             self._run.begin()
 
     def on_half_close(self) -> None:

@@ -11,9 +11,9 @@ from typing import Final, TypeVar
 from google.protobuf.message import Message
 
 from kvorum import errors, methods
-from kvorum.client.endpoints import Endpoints, parse_endpoint
-from kvorum.client.replies import read_as
-from kvorum.client.upstream import Dialing, Upstream, encode
+from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
+from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.upstream import Dialing, Upstream, encode
 from kvorum.errors import Code
 from kvorum.node.config import Discovery
 from kvorum.node.start.registry import Registered, join

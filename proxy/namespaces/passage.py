@@ -7,7 +7,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.client.replies import unreadable
+from kvorum.client.transport.replies import unreadable
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, Outwards, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace

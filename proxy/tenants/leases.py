@@ -14,8 +14,8 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from kvorum.client.recipes import SESSION_TTL_S
-from kvorum.client.replies import read_as
+from kvorum.client.recipes.protocol import SESSION_TTL_S
+from kvorum.client.transport.replies import read_as
 from kvorum.methods import TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from kvorum.proxy.tenants.shares import Field, Share

@@ -9,8 +9,8 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.replies import read_as
-from kvorum.client.upstream import Upstream
+from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import ApiError, unmarshal_error
 from kvorum.methods import AUTHENTICATE, TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import (

@@ -20,7 +20,7 @@ import orjson
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.way import UnaryCalls
+from kvorum.client.transport.interfaces import UnaryCalls
 from kvorum.errors import Code, Status
 from kvorum.methods import AUTH_STATUS, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest

@@ -19,8 +19,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.replies import read_as
-from kvorum.client.way import Calls, Stream
+from kvorum.client.transport.interfaces import Calls, Stream
+from kvorum.client.transport.replies import read_as
 from kvorum.errors import Status
 from kvorum.methods import AUTHENTICATE, RANGE, WATCH
 from kvorum.pb.rpc_pb2 import (

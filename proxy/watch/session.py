@@ -18,9 +18,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum import errors
-from kvorum.client.replies import read_as
-from kvorum.client.upstream import PATIENCE_S
-from kvorum.client.way import UnaryCalls
+from kvorum.client.transport.interfaces import UnaryCalls
+from kvorum.client.transport.replies import read_as
+from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import Code, Status
 from kvorum.methods import RANGE, STATUS, TXN, WATCH
 from kvorum.pb.rpc_pb2 import (

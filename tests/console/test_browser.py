@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvorum.client.faults import TOKEN_REFUSED
+from kvorum.client.exceptions import TOKEN_REFUSED
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.cluster import running_cluster
 from loadtest.launcher import Kind

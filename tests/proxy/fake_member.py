@@ -9,8 +9,8 @@ from typing import Any, cast
 import uvloop
 
 from kvorum import errors
-from kvorum.client.endpoints import Endpoint, Endpoints
-from kvorum.client.upstream import Dialing, Upstream
+from kvorum.client.transport.endpoints import Endpoint, Endpoints
+from kvorum.client.transport.upstream import Dialing, Upstream
 from kvorum.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM, WATCH
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import grpc

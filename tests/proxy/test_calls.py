@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from kvorum import errors
-from kvorum.client.upstream import Upstream
+from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import Code
 from kvorum.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM
 from kvorum.proxy.callers import Callers

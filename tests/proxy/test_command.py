@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.go_flags import run
-from kvorum.client.endpoints import Endpoint
+from kvorum.client.transport.endpoints import Endpoint
 from kvorum.proxy import workers
 from kvorum.proxy.command import grpc_proxy
 from kvorum.proxy.config import ProxyConfig

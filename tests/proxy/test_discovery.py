@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvorum.client.discovery import discover
-from kvorum.client.endpoints import Endpoint
-from kvorum.client.sync import endpoints_of
+from kvorum.client.transport.discovery import discover
+from kvorum.client.transport.endpoint_sync import endpoints_of
+from kvorum.client.transport.endpoints import Endpoint
 from kvorum.net.resolver import ResolveFailed
 from kvorum.net.srv import Service
 from kvorum.pb.rpc_pb2 import Member

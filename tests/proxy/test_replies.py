@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.client.replies import read_as
+from kvorum.client.transport.replies import read_as
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import LeaseGrantResponse
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from kvorum import errors
-from kvorum.client import upstream as upstream_module
-from kvorum.client.endpoints import Endpoint
-from kvorum.client.probes import Probes, serves
-from kvorum.client.upstream import Upstream, encode
+from kvorum.client.transport import upstream as upstream_module
+from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.health import Probes, serves
+from kvorum.client.transport.upstream import Upstream, encode
 from kvorum.errors import Code
 from kvorum.methods import PUT, RANGE, WATCH
 from tests.proxy.fake_member import Ended, Fake, Told, ask, lose, until, with_members
@@ -159,7 +159,7 @@ def test_endpoints_that_leave_the_cluster_are_left(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_member_that_does_not_serve_is_left_by_probing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.client.probes.INTERVAL_S", 0.02)
+    monkeypatch.setattr("kvorum.client.transport.health.INTERVAL_S", 0.02)
 
     @with_members(2)
     async def check(upstream: Upstream, one: Fake, other: Fake) -> None:
@@ -191,7 +191,7 @@ def test_what_a_probe_s_answer_says(status: tuple[int, str], is_serving: bool) -
 
 
 def test_without_a_member_that_serves_nobody_moves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.client.probes.INTERVAL_S", 0.02)
+    monkeypatch.setattr("kvorum.client.transport.health.INTERVAL_S", 0.02)
 
     @with_members(2)
     async def check(upstream: Upstream, one: Fake, other: Fake) -> None:

@@ -9,14 +9,14 @@ from google.protobuf.message import Message
 
 from kvorum.client import api
 from kvorum.client.api import Method
-from kvorum.client.asking import Deadline, Timeout
 from kvorum.client.core import LOGINS, Core
-from kvorum.client.faults import TOKEN_REFUSED, fault, may_be_applied
+from kvorum.client.exceptions import TOKEN_REFUSED, fault, may_be_applied
+from kvorum.client.interfaces import Deadline, Timeout
+from kvorum.client.layers.base import CoreView
 from kvorum.client.leasing.guards import LeasingKeys
-from kvorum.client.leasing.way import LeasingWay
+from kvorum.client.leasing.transport import LeasingWay
 from kvorum.client.settings import PythonLog
-from kvorum.client.upstream import Upstream
-from kvorum.client.views import CoreView
+from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 

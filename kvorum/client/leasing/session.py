@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.ownership import Ownership
-from kvorum.client.replies import read_as
-from kvorum.client.way import Way
+from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.replies import read_as
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (

@@ -15,7 +15,7 @@ from kvorum import AsyncClient, Conflict, EtcdError
 from kvorum.cli.commands import Failed
 from kvorum.cli.flags import Given
 from kvorum.cli.progress_bar import Progress
-from kvorum.client.watching import AsyncWatchReplies
+from kvorum.client.watch import AsyncWatchReplies
 from kvorum.ctl.session import failed, raw
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from kvorum.ranges import end_of_prefix

@@ -11,8 +11,8 @@ from typing import Final
 
 import orjson
 
-from kvorum.client.endpoints import Endpoints, parse_endpoint
-from kvorum.client.upstream import Dialing, Upstream, encode
+from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
+from kvorum.client.transport.upstream import Dialing, Upstream, encode
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, said
 from kvorum.telemetry.log import Level, LogFormat, Logger

@@ -43,7 +43,7 @@ def test_same_names_and_arguments(ours, theirs):
 
 
 def test_the_blocking_calls_are_what_the_asyncio_ones_say():
-    assert ROOT.joinpath("kvorum/client/blocking_calls.py").read_text() == blocking_calls.render()
+    assert ROOT.joinpath("kvorum/client/blocking/calls.py").read_text() == blocking_calls.render()
 
 
 def test_every_type_that_a_public_method_returns_is_exported():

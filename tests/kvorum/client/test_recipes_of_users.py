@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvorum import AsyncClient, Client, Closed, Compacted, Conflict, Put, Refused
-from kvorum.client.services import Address
-from tests.kvorum.client.test_holding import until
+from kvorum.client.recipes.naming import Address
+from tests.kvorum.client.recipes.test_locks import until
 
 
 @pytest.mark.parametrize("level", ["snapshot", "serializable", "repeatable"])
@@ -186,7 +186,7 @@ def test_services(db):
 
 
 def test_mirrors(db, monkeypatch):
-    monkeypatch.setattr("kvorum.client.keys.SCAN_PAGE", 2)
+    monkeypatch.setattr("kvorum.client.calls.kv.SCAN_PAGE", 2)
     for number in range(5):
         db.put(f"m{number}", "x")
     mirror = db.mirror("m")

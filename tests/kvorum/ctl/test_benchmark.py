@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Unavailable
 from kvorum.cli.commands import run
-from kvorum.client.watching import AsyncWatchReplies
+from kvorum.client.watch import AsyncWatchReplies
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands import scratch
 from kvorum.ctl.subcommands.benchmark_loads import PERCENTILES, Benchmark, Latencies

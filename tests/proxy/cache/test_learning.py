@@ -7,7 +7,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum import errors
-from kvorum.client.way import Way
+from kvorum.client.transport.interfaces import Way
 from kvorum.errors import ApiError, Code
 from kvorum.methods import (
     CAMPAIGN,

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum import errors
-from kvorum.client.upstream import Upstream, encode
+from kvorum.client.transport.upstream import Upstream, encode
 from kvorum.errors import ApiError, Code
 from kvorum.methods import KEEP_ALIVE as PATH
 from kvorum.methods import LEASE_REVOKE

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.client.recipes import SESSION_TTL_S
+from kvorum.client.recipes.protocol import SESSION_TTL_S
 from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, LOCK, PUT, RANGE, RANGE_STREAM, TXN
 from kvorum.pb import rpc_pb2 as rpc

@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvorum import errors
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.session import LeasingUpstream
-from kvorum.client.leasing.way import LeasingWay
+from kvorum.client.leasing.transport import LeasingWay
 from kvorum.errors import ApiError, Code
 from kvorum.methods import DELETE_RANGE, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 from kvorum.pb.mvcc_pb2 import Event

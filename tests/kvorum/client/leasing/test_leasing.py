@@ -313,7 +313,7 @@ def test_who_waits_too_long_is_told(world: World) -> None:
 
 
 def test_only_so_many_writes_wait(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.client.leasing.way.MAX_WAITING", 1)
+    monkeypatch.setattr("kvorum.client.leasing.transport.MAX_WAITING", 1)
     one, _ = world.proxies
     world.cluster.execute(PUT, PutRequest(key=b"leasing/k").SerializeToString())
     one.ask(PUT, PutRequest(key=b"k"), lambda *_: None)

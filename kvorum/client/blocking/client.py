@@ -1,0 +1,362 @@
+"""The client for callers that block.
+
+Single calls take a short cut (see `shortcut`); all else is the asyncio client in a thread of its own. What a program
+does not use is not loaded.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from functools import cached_property
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+
+from google.protobuf.message import Message
+
+from kvorum.client.blocking.calls import BlockingCalls
+from kvorum.client.blocking.fast_path import ShortcutCore
+from kvorum.client.blocking.runner import Runner
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Asks, Timeout
+from kvorum.client.settings import TLS, Settings
+
+if TYPE_CHECKING:
+    from kvorum.client.aio import AsyncClient
+    from kvorum.client.api import Method, StreamingMethod
+    from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    from kvorum.client.blocking.leases import Lease
+    from kvorum.client.blocking.locks import Lock, Term
+    from kvorum.client.blocking.recipes import (
+        Attempt,
+        Barrier,
+        DoubleBarrier,
+        Live,
+        Mirror,
+        PriorityQueue,
+        Queue,
+        Service,
+    )
+    from kvorum.client.blocking.watch import Watch, WatchReplies
+    from kvorum.client.blocking.watch_connection import LineStreams, WatchLines
+    from kvorum.client.recipes.stm import Level
+    from kvorum.client.values import KeyValue, Text
+    from kvorum.pb import rpc_pb2 as rpc
+    from kvorum.wire.limits import ClientLimits
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class Client(BlockingCalls):
+    """A client of a cluster, for any number of threads.
+
+        with Client(["http://a:2379", "http://b:2379"]) as db:
+            db.put("cfg/mode", "fast")
+
+    It connects when the first call needs it. A call that meets a lost member goes on at another; a write does so only
+    if it surely was not applied, and else raises an error whose `maybe_applied` is true. After a fork the child
+    connects anew.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] = LOCAL,
+        *,
+        tls: TLS | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        token: str | None = None,
+        timeout: float | None = DEFAULT_TIMEOUT_S,
+        limits: ClientLimits | None = None,
+    ) -> None:
+        """`endpoints`: `host:port` or URLs, in a list or with commas. `timeout`: seconds for each call that does not
+        say its own; None: any time. `limits`: of its connections, see `kvorum.wire.limits`. Raises ValueError for what
+        does not fit together, OSError for a file of `tls` that cannot be used."""
+        self._settings = Settings(
+            endpoints, tls=tls, user=user, password=password, token=token, timeout_s=timeout, limits=limits
+        )
+        self._runner = Runner(self._close_inner, self._forget)
+        self._owns_runner = True
+        core = ShortcutCore(self._settings, self._runner, lambda: self._inner._core)
+        self._core: Asks = core
+        self._direct = core.direct
+        weakref.finalize(self, self._direct.close)
+
+    @cached_property
+    def _inner(self) -> AsyncClient:
+        """The client in the event loop."""
+        from kvorum.client.aio import client_of
+        from kvorum.client.core import Core
+
+        return client_of(Core(self._settings))
+
+    @cached_property
+    def _calls(self) -> ShortcutCalls | AsyncClient:
+        from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+
+        return ShortcutCalls(self._core)
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """Where it may connect."""
+        return self._core.endpoints
+
+    def close(self) -> None:
+        """End all calls, watches and connections. Leases that are kept alive are left to expire. Closing again does
+        nothing."""
+        if self._owns_runner:
+            lines = self.__dict__.get("_lines")
+            if lines is not None:
+                lines.close()
+            self._runner.close()
+            self._direct.close()
+        elif not self._runner.closed:
+            self._runner.run(self._inner.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+        self.close()
+
+    def scan(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        revision: int = 0,
+        keys_only: bool = False,
+        timeout: Timeout = ...,
+    ) -> Iterator[KeyValue]:
+        """All keys of a range, however many: read in pages, all at one revision. `timeout` is that of a page."""
+        from kvorum.client.calls.kv import pages
+        from kvorum.client.requests import span
+
+        where = span(None, prefix, start, end)
+        found = pages(self._inner._core, where, revision=revision, keys_only=keys_only, timeout=timeout)
+        for page in self._each(found):
+            yield from page.items
+
+    def watch(
+        self,
+        key: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        after: int | None = None,
+        previous: bool = False,
+        puts: bool = True,
+        deletes: bool = True,
+    ) -> Watch:
+        """The changes of a key or a range: those after revision `after`, or from now on. `previous`: with what was
+        there before."""
+        from kvorum.client.blocking.watch import Watch
+        from kvorum.client.requests import span, watch_request
+        from kvorum.client.watch import AsyncWatch
+
+        where = span(key, prefix, start, end)
+        request = watch_request(where, after=after, previous=previous, puts=puts, deletes=deletes)
+        line = self._watch_line()
+        if line is None:
+            return Watch(self._runner, AsyncWatch(self._inner._core, request))
+        inner = AsyncWatch(line, request)
+        line.serve(inner.replies, inner.ready)
+        return Watch(line, inner)
+
+    def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> Lease:
+        """A lease that is renewed in the background: `with db.lease(10) as lease`. With `id` one that exists."""
+        from kvorum.client.blocking.leases import Lease
+
+        return Lease(self._runner, self._inner, ttl, id)
+
+    # Locks and elections.
+
+    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+        """A lock: `with db.lock("deploy") as lock`. It waits for as long as it takes, or `wait` seconds. A holder that
+        dies loses it after `ttl` seconds."""
+        from kvorum.client.blocking.locks import Lock
+
+        return Lock(self._runner, self._inner.lock(name, ttl=ttl, wait=wait))
+
+    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+        """Held by any number at a time, but not while somebody has the `write_lock` of the name."""
+        from kvorum.client.blocking.locks import Lock
+
+        return Lock(self._runner, self._inner.read_lock(name, ttl=ttl, wait=wait))
+
+    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
+        """Held by one alone, while nobody has a `read_lock` of the name."""
+        from kvorum.client.blocking.locks import Lock
+
+        return Lock(self._runner, self._inner.write_lock(name, ttl=ttl, wait=wait))
+
+    def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Term:
+        """Stand for election: `with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
+        from kvorum.client.blocking.locks import Term
+
+        return Term(self._runner, self._inner.campaign(name, value, ttl=ttl, wait=wait))
+
+    def leader(self, name: Text, *, timeout: Timeout = ...) -> KeyValue | None:
+        """Who leads now: the value is what was announced."""
+        return self._runner.run(self._inner.leader(name, timeout=timeout))
+
+    def leaders(self, name: Text) -> Iterator[KeyValue]:
+        """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
+        quickly may be left out."""
+        return self._each(self._inner.leaders(name))
+
+    # Other recipes.
+
+    def live(self, prefix: Text = b"") -> Live:
+        """All keys with a prefix as a dictionary that keeps itself up to date: `with db.live("cfg/") as cfg`."""
+        from kvorum.client.blocking.recipes import Live
+
+        return Live(self._runner, self._inner.live(prefix))
+
+    def barrier(self, name: Text) -> Barrier:
+        """Where all wait while somebody holds it."""
+        from kvorum.client.blocking.recipes import Barrier
+
+        return Barrier(self._runner, self._inner.barrier(name))
+
+    def double_barrier(self, name: Text, count: int, *, ttl: int = DEFAULT_TTL_S) -> DoubleBarrier:
+        """Where `count` processes begin together, and end together."""
+        from kvorum.client.blocking.recipes import DoubleBarrier
+
+        return DoubleBarrier(self._runner, self._inner.double_barrier(name, count, ttl=ttl))
+
+    def queue(self, name: Text) -> Queue:
+        """First in, first out."""
+        from kvorum.client.blocking.recipes import Queue
+
+        return Queue(self._runner, self._inner.queue(name))
+
+    def priority_queue(self, name: Text) -> PriorityQueue:
+        """The lowest number first."""
+        from kvorum.client.blocking.recipes import PriorityQueue
+
+        return PriorityQueue(self._runner, self._inner.priority_queue(name))
+
+    def atomic(self, function: Callable[Concatenate[Attempt, P], T], *, level: Level = "snapshot") -> Callable[P, T]:
+        """Make a function a transaction: what it reads and writes through its first argument is done all or not at all,
+        and it runs again when others were faster. It must have no other effects."""
+        from kvorum.client.blocking.recipes import atomic
+
+        return atomic(self._runner, self._inner._core, function, level)
+
+    def namespace(self, prefix: Text) -> Client:
+        """The keys with a prefix as if they were all. It shares this client's connections."""
+        return self._seen_through(self._inner.namespace(prefix))
+
+    def ordered(self) -> Client:
+        """The same keys, read so that no answer is older than one before: for serializable reads, which may reach a
+        member that lags. It shares this client's connections."""
+        return self._seen_through(self._inner.ordered())
+
+    def leasing(self, prefix: Text) -> Client:
+        """The same keys, of which those that it reads are kept in memory while nobody else writes them. All who write
+        them must do so by a client or a proxy with leasing, and the same prefix for its own keys. Close it to give up
+        what it has. Raises TypeError for a client that is such a view itself."""
+        return self._seen_through(self._inner.leasing(prefix))
+
+    def service(self, name: Text) -> Service:
+        """Where the instances of a service listen, as gRPC programs in Go keep it."""
+        from kvorum.client.blocking.recipes import Service
+
+        return Service(self._runner, self._inner.service(name))
+
+    def mirror(self, prefix: Text = b"", *, revision: int = 0) -> Mirror:
+        """Everything under a prefix, then all that changes there."""
+        from kvorum.client.blocking.recipes import Mirror
+
+        return Mirror(self._runner, self._inner.mirror(prefix, revision=revision))
+
+    def _seen_through(self, inner: AsyncClient) -> Client:
+        client = Client.__new__(Client)
+        client._inner = inner
+        client._runner = self._runner
+        client._owns_runner = False
+        client._calls = inner
+        client._core = inner._core
+        return client
+
+    def log_in(self, *, timeout: Timeout = ...) -> None:
+        """Log in now, and not with the first call: a wrong password shows at once. Without a user nothing happens."""
+        self._run(self._core.log_in(self._core.limit(timeout)))
+
+    # The API's own messages.
+
+    def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        """The reply to any unary request: `db.call(api.RANGE, RangeRequest(key=b"a"))`. With `endpoint` only that
+        member is asked."""
+        return self._run(self._core.ask(method, request, endpoint=endpoint, timeout=timeout))
+
+    def replies(
+        self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
+    ) -> Iterator[R]:
+        """The replies to a request that has many, such as `api.SNAPSHOT`."""
+        return self._each(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
+
+    def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0) -> WatchReplies:
+        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
+        revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
+        from kvorum.client.blocking.watch import WatchReplies
+        from kvorum.client.watch import AsyncWatchReplies
+
+        line = self._watch_line()
+        if line is None:
+            return WatchReplies(
+                self._runner, AsyncWatchReplies(self._inner._core, request, progress=progress, seen=seen)
+            )
+        inner = AsyncWatchReplies(line, request, progress=progress, seen=seen)
+        line.serve(inner)
+        return WatchReplies(line, inner)
+
+    # Within.
+
+    @cached_property
+    def _lines(self) -> WatchLines | None:
+        """Connections for watches; None where those go through a view."""
+        from kvorum.client.blocking.watch_connection import WatchLines
+
+        core = self._core
+        if not isinstance(core, ShortcutCore):
+            return None
+        lines = WatchLines(self._settings, core, self._run)
+        core.direct.on_silent = lines.leave
+        return lines
+
+    def _watch_line(self) -> LineStreams | None:
+        """A connection for one watch alone; None: it shares that of the event loop."""
+        lines = self._lines
+        return lines.begin() if lines is not None and not self._runner.closed else None
+
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        # While another thread has the short cut, all of the call is made in the loop: what many calls share runs there
+        # several times as fast as in threads that have just been woken.
+        if isinstance(self._core, ShortcutCore) and not self._runner.closed and not self._direct.is_busy:
+            try:
+                coroutine.send(None)
+            except StopIteration as done:
+                result: T = done.value
+                return result
+        return self._runner.run(coroutine)
+
+    def _run_in_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self._runner.run(coroutine)
+
+    async def _close_inner(self) -> None:
+        await self._inner.close()
+
+    def _forget(self) -> object:
+        """This is a forked child: what there was is the parent's."""
+        self._direct.forget()
+        inner, lines = self.__dict__.get("_inner"), self.__dict__.get("_lines")
+        return (inner.forget() if inner is not None else None, lines.forget() if lines is not None else None)
+
+    def _each(self, items: AsyncIterator[T]) -> Iterator[T]:
+        return self._runner.each(items)

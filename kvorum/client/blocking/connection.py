@@ -1,0 +1,395 @@
+"""Calls of a thread that waits for each answer, on a blocking socket of its own: no event loop, no other thread.
+
+That takes a third of the time. It is a short cut, not another client: whatever goes wrong, and whoever comes while the
+socket is in use, goes the usual way.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvorum import __version__
+from kvorum.client.transport.endpoints import Endpoint
+from kvorum.errors import Code
+from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
+from kvorum.wire.client_connection import ClientConnection
+from kvorum.wire.limits import ClientLimits
+
+if TYPE_CHECKING:
+    import ssl
+
+    from kvorum.client.credentials import Fields
+
+RECEIVE_BYTES: Final = 64 * 1024
+"""From 128 KiB on the allocator maps fresh pages for each read, which costs twice what the rest of a call does."""
+IDLE_S: Final = 30.0
+"""A socket that was not used for so long may have been forgotten by whatever is on the way: a new one is made."""
+
+SILENCE_S: Final = 1.0
+"""Without an answer for so long, and with another endpoint: a read is asked again the usual way, and a write waits on
+only if the server is there at all."""
+
+NO_TIME_S: Final = 0.001
+"""For what has come already. TLS may find that it is not all there."""
+
+PAUSE_S: Final = 1.0
+"""After a failure the usual way is taken for so long."""
+
+
+class Answer(NamedTuple):
+    """How a call ended."""
+
+    code: int
+    text: str
+    message: bytes
+    endpoint: str
+
+
+class Silent(ConnectionError):
+    """The connection stands, but its server says nothing."""
+
+
+class _Waited(UnaryClientCall):
+    """A call that a thread waits for."""
+
+    __slots__ = ("code", "text")
+
+    def finish(self, code: int, text: str, trailers: object) -> None:
+        if self.done is not None:
+            self.done = None
+            if not code and self.reply is None:
+                code, text = Code.INTERNAL, NO_MESSAGE_TEXT
+            self.code = code
+            self.text = text
+
+
+class Line:
+    """One connection, used by one thread at a time."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        tls: ssl.SSLContext | None,
+        server_name: str | None,
+        limits: ClientLimits,
+        timeout_s: float | None,
+    ) -> None:
+        """Connect. Raises OSError."""
+        self.endpoint = endpoint
+        self._tls = tls
+        self._server_name = server_name
+        self._limits = limits
+        self.used_at = time.monotonic()
+        self._waits_ms = 0
+        """How long the socket waits for the server; 0: for ever."""
+        self.refused = False
+        """Whether the server surely did not act on the last call."""
+        self._socket = _connected(endpoint.address, timeout_s)
+        try:
+            if tls is not None:
+                host = endpoint.address.rpartition(":")[0].strip("[]") if not _is_unix(endpoint) else "localhost"
+                secure = tls.wrap_socket(self._socket, server_hostname=server_name or host)
+                self._socket = secure
+                if secure.selected_alpn_protocol() != "h2":
+                    raise ConnectionError("the server does not offer HTTP/2")
+            self.connection = ClientConnection(
+                limits,
+                _no_wake,
+                self.used_at,
+                authority="localhost" if _is_unix(endpoint) else endpoint.address,
+                scheme="http" if tls is None else "https",
+                user_agent=f"kvorum/{__version__}",
+                on_ready=_nothing,
+                unprocessed=self._unprocessed,
+            )
+            self._socket.settimeout(None)
+            self.wait_for(timeout_s)
+            self._arrivals = select.poll()  # unlike select it takes descriptors of any number
+            self._arrivals.register(self._socket, select.POLLIN)
+            while not self.connection.ready:
+                self.flush()
+                self.take(self.read())
+        except BaseException:
+            self._socket.close()
+            raise
+
+    @property
+    def has_more(self) -> bool:
+        """Whether something has come that was not read yet."""
+        return bool(self._arrivals.poll(0)) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
+
+    @property
+    def usable(self) -> bool:
+        """Whether a call can begin: reads what has come since the last, perhaps the connection's end."""
+        if time.monotonic() - self.used_at > IDLE_S:
+            return False
+        try:
+            while self._arrivals.poll(0):
+                self.wait_for(NO_TIME_S)
+                self.take(self.read())
+        except OSError:  # also TLS that wants more than has come
+            return False
+        return self.connection.can_start
+
+    def ask(self, call: UnaryClientCall, silence_s: float | None, *, repeatable: bool) -> None:
+        """Send a call and return when it has ended. Raises OSError when the connection is lost, or nothing has come in
+        time: for `silence_s`, if the call is repeatable or the server does not even take a connection."""
+        connection = self.connection
+        self.refused = False
+        connection.start(call, time.monotonic())
+        while call.done is not None:
+            left_s = None if call.deadline_at is None else call.deadline_at - time.monotonic()
+            if left_s is not None and left_s <= 0:
+                raise TimeoutError
+            is_silence = silence_s is not None and (left_s is None or silence_s < left_s)
+            self.wait_for(silence_s if is_silence else left_s)
+            try:
+                self.flush()
+                self.take(self.read())
+            except TimeoutError:
+                if not is_silence:
+                    raise
+                if repeatable or not self._answers():
+                    raise Silent("the server has fallen silent") from None
+                silence_s = 2 * silence_s if silence_s is not None else None
+        self.used_at = time.monotonic()
+
+    def _answers(self) -> bool:
+        """Whether the server speaks to others: a process that stands still does not."""
+        try:
+            Line(self.endpoint, self._tls, self._server_name, self._limits, SILENCE_S).close()
+        except OSError:
+            return False
+        return True
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def interrupt(self) -> None:
+        """End a wait for the server, from another thread."""
+        with suppress(OSError):  # it is closed already
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not TLS's own, which takes the session away
+
+    def _unprocessed(self, _call: object) -> bool:
+        self.refused = True
+        return False
+
+    def wait_for(self, seconds: float | None) -> None:
+        """How long the socket may wait from now on, rounded up: so it is nearly always told only once."""
+        waits_ms = 0 if seconds is None else int(seconds * 100 + 1) * 10
+        if waits_ms == self._waits_ms:
+            return
+        self._waits_ms = waits_ms
+        # Not SO_RCVTIMEO: each signal restarts that timer, and gevent's sockets ignore it.
+        self._socket.settimeout(waits_ms / 1000 or None)
+
+    def flush(self) -> None:
+        """Send what there is."""
+        connection = self.connection
+        data = connection.take()
+        while data:
+            try:  # a socket with a timeout polls before each send, which is rarely needed
+                sent = os.write(self._socket.fileno(), data) if self._tls is None else 0
+            except BlockingIOError:
+                sent = 0
+            try:
+                if sent < len(data):
+                    self._socket.sendall(data[sent:])
+            except TimeoutError:  # half a frame has gone: nothing can follow it
+                raise ConnectionError("the server takes nothing") from None
+            if not connection.unfinished:
+                break
+            connection.next_turn()
+            data = connection.take()
+
+    def read(self) -> bytes:
+        """Wait for something to come. Raises TimeoutError when nothing has."""
+        data = self._socket.recv(RECEIVE_BYTES)
+        if not data:
+            raise ConnectionResetError("connection closed by the server")
+        return data
+
+    def take(self, data: bytes) -> None:
+        """What has come goes to the calls that it is for."""
+        self.connection.receive(data, time.monotonic())
+        if self.connection.closed:
+            raise ConnectionAbortedError("the server does not speak HTTP/2 as it should")
+
+
+class Direct:
+    """The short cut of one client."""
+
+    def __init__(
+        self,
+        endpoints: Sequence[Endpoint],
+        tls: ssl.SSLContext | None,
+        server_name: str | None,
+        limits: ClientLimits,
+    ) -> None:
+        self._endpoints = list(endpoints)
+        if len(self._endpoints) > 1:
+            import random
+
+            random.shuffle(self._endpoints)
+        self._tls = tls
+        self._server_name = server_name
+        self._limits = limits
+        self._lock = threading.Lock()
+        self._line: Line | None = None
+        self._not_before = 0.0
+        self._named: dict[Endpoint, Direct] = {}
+        self.on_silent: Callable[[str], object] = _untold_silence
+        """Called with the address of a member that has fallen silent."""
+
+    def to(self, endpoint: Endpoint) -> Direct | None:
+        """The short cut to one endpoint alone; None where there is none."""
+        if endpoint.secure and self._tls is None:
+            return None
+        named = self._named.get(endpoint)
+        if named is None:
+            tls = None if endpoint.secure is False else self._tls
+            named = self._named.setdefault(endpoint, Direct((endpoint,), tls, self._server_name, self._limits))
+        return named
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether another thread has a call under way."""
+        return self._lock.locked()
+
+    @property
+    def current(self) -> Endpoint:
+        """The endpoint in use."""
+        return self._endpoints[0]
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        """All of them, that in use first."""
+        return list(self._endpoints)
+
+    def ask(
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, repeatable: bool
+    ) -> Answer | None:
+        """How the call ended, or None: it was surely not done, or may be done again, and goes the usual way."""
+        if not self._lock.acquire(blocking=False):
+            return None
+        try:
+            return self._ask(path, message, fields, timeout_s, repeatable)
+        except BaseException:  # an interrupted thread leaves a connection that nobody understands
+            self._drop()
+            raise
+        finally:
+            self._lock.release()
+
+    def avoid(self, address: str) -> None:
+        """An endpoint has answered that it does not serve: the next in turn."""
+        if self._lock.acquire(blocking=False):
+            try:
+                if self.current.address == address:
+                    self._fail()
+            finally:
+                self._lock.release()
+
+    def close(self) -> None:
+        """Close the connection, also under a call of another thread. Another call would make a new one."""
+        for named in list(self._named.values()):
+            named.close()
+        line = self._line
+        if line is not None:
+            line.interrupt()
+        with self._lock:
+            self._drop()
+
+    def forget(self) -> None:
+        """Begin anew in a forked child."""
+        for named in self._named.values():
+            named.forget()
+        self._lock = threading.Lock()
+        self._drop()
+
+    def _ask(
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, repeatable: bool
+    ) -> Answer | None:
+        now = time.monotonic()
+        several = len(self._endpoints) > 1
+        line = self._line
+        if line is not None and not line.usable:
+            self._drop()
+            line = None
+        if line is None:
+            if now < self._not_before:
+                return None
+            try:
+                patience_s = SILENCE_S if several and (timeout_s is None or timeout_s > SILENCE_S) else timeout_s
+                line = self._line = Line(self._endpoints[0], self._tls, self._server_name, self._limits, patience_s)
+            except OSError:
+                self._fail()
+                return None
+        address = line.endpoint.address
+        call = _Waited(path, fields, None if timeout_s is None else now + timeout_s, message, _untold)
+        try:
+            line.ask(call, SILENCE_S if several else None, repeatable=repeatable)
+        except OSError as error:
+            self._fail()
+            if isinstance(error, Silent):
+                self.on_silent(address)
+            if repeatable:
+                return None
+            if isinstance(error, TimeoutError):
+                return Answer(Code.DEADLINE_EXCEEDED, "context deadline exceeded", b"", address)
+            return Answer(Code.UNAVAILABLE, str(error), b"", address)
+        return None if line.refused else Answer(call.code, call.text, call.reply or b"", address)
+
+    def _fail(self) -> None:
+        """The endpoint is of no use now: the next in turn, and not at once."""
+        self._drop()
+        self._endpoints.append(self._endpoints.pop(0))
+        self._not_before = time.monotonic() + PAUSE_S
+
+    def _drop(self) -> None:
+        line, self._line = self._line, None
+        if line is not None:
+            line.close()
+
+
+def _is_unix(endpoint: Endpoint) -> bool:
+    return endpoint.address.startswith("unix:")
+
+
+def _connected(address: str, timeout_s: float | None) -> socket.socket:
+    if address.startswith("unix:"):
+        local = socket.socket(socket.AF_UNIX)
+        local.settimeout(timeout_s)
+        local.connect(address.removeprefix("unix:"))
+        return local
+    host, _, port = address.rpartition(":")
+    host = host.strip("[]")
+    # As text it would be encoded by IDNA, which is a module of its own, and takes exception to names with empty parts.
+    name: str | bytes = host.encode() if host.isascii() else host
+    made = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    keep_alive(made)
+    return made
+
+
+def _no_wake(_connection: object) -> None:
+    """All output is sent before anything is waited for."""
+
+
+def _untold_silence(_address: str) -> None:
+    """Nobody else is there."""
+
+
+def _untold(_code: int, _text: str, _message: bytes) -> None:
+    """Who waits for a call looks at it."""
+
+
+def _nothing() -> None:
+    """Nobody waits for a connection."""

@@ -1,0 +1,162 @@
+"""What a blocking client's single calls are made with: see `Direct`, and how they leave it.
+
+They are coroutines like all others. In the caller's thread they run as far as the short cut leads, which is mostly to
+their end; else the rest of them runs in the client's event loop.
+
+Who makes one call and ends, as command-line tools do, pays most for what is loaded: here it is the least that will do.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable, Generator
+from types import coroutine
+from typing import TYPE_CHECKING, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum.client.blocking.connection import Direct
+from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
+from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.settings import Settings
+from kvorum.client.transport.endpoints import parse_endpoint
+from kvorum.errors import AUTH_NOT_ENABLED, Code
+from kvorum.methods import AUTHENTICATE, REPEATABLE
+
+if TYPE_CHECKING:
+    from types import EllipsisType
+
+    from kvorum.client.api import Method, StreamingMethod
+    from kvorum.pb import rpc_pb2 as rpc
+
+Q = TypeVar("Q", bound=Message)
+R = TypeVar("R", bound=Message)
+
+
+class Loop(Protocol):
+    """The client's event loop."""
+
+    @property
+    def here(self) -> bool:
+        """Whether this is its thread."""
+
+
+class ShortcutCore:
+    """Asks by the short cut, or in the event loop through the core that `whole` gives."""
+
+    def __init__(self, settings: Settings, loop: Loop, whole: Callable[[], Asks]) -> None:
+        self._settings = settings
+        self._loop = loop
+        self._whole = whole
+        self.direct = Direct(settings.endpoints, settings.context, settings.server_name, settings.limits)
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        return tuple(endpoint.address for endpoint in self._settings.endpoints)
+
+    @property
+    def current(self) -> str:
+        return self.direct.current.address
+
+    def limit(self, timeout: Timeout) -> float | None:
+        return timeout if isinstance(timeout, int | float) or timeout is None else self._settings.timeout_s
+
+    async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+        left: float | EllipsisType | None = timeout
+        if not self._loop.here:
+            limit_s = self.limit(timeout)
+            began = time.monotonic()
+            left = limit_s
+            logged_in = not self._settings.identity.must_log_in
+            if not logged_in:
+                deadline = Deadline(limit_s)
+                logged_in = self._log_in_directly(limit_s)
+                left = deadline.left_s
+            if logged_in:
+                reply = self._ask_directly(method, request, endpoint, left)
+                if reply is not None:
+                    return reply
+            left = None if limit_s is None else max(0.0, limit_s - (time.monotonic() - began))
+            await to_the_loop()
+        return await self._whole().ask(method, request, endpoint=endpoint, timeout=left)
+
+    async def log_in(self, timeout_s: float | None) -> None:
+        deadline = Deadline(timeout_s)
+        if not self._loop.here:
+            if self._log_in_directly(timeout_s):
+                return
+            await to_the_loop()
+        await self._whole().log_in(deadline.left_s)
+
+    async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
+        if not self._loop.here:
+            await to_the_loop()
+        return await self._whole().renew(lease, timeout)
+
+    def replies(
+        self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
+    ) -> AsyncIterator[R]:
+        return self._whole().replies(method, request, endpoint=endpoint, timeout=timeout)
+
+    def _log_in_directly(self, timeout_s: float | None) -> bool:
+        """Have a token, if one is needed. False when the usual way is to be taken."""
+        identity = self._settings.identity
+        if not identity.must_log_in:
+            return True
+        answer = self.direct.ask(AUTHENTICATE, identity.login_request(), (), timeout_s, repeatable=True)
+        if answer is None:
+            return False
+        if needs_failover(answer.code, answer.text, len(self._settings.endpoints)):
+            self.direct.avoid(answer.endpoint)
+            return False
+        if answer.text == AUTH_NOT_ENABLED.message:
+            identity.take("")
+        elif answer.code:
+            raise fault(answer.code, answer.text, answer.endpoint)
+        else:
+            from kvorum.pb.plain import AuthenticateResponse
+
+            try:
+                identity.take(AuthenticateResponse.FromString(answer.message).token)
+            except DecodeError:
+                return False
+        return True
+
+    def _ask_directly(
+        self, method: Method[Q, R], request: Q, endpoint: str | None, timeout_s: float | None
+    ) -> R | None:
+        """None when the usual way is to be taken."""
+        path = method.path
+        repeatable = path in REPEATABLE
+        identity = self._settings.identity
+        direct: Direct | None = self.direct
+        fields = identity.fields_for(path, request)
+        if endpoint is not None:
+            direct, fields = self.direct.to(parse_endpoint(endpoint)), identity.fields_anywhere
+        if direct is None:
+            return None
+        answer = direct.ask(path, request.SerializeToString(), fields, timeout_s, repeatable=repeatable)
+        if answer is None:
+            return None
+        code, text, message, where = answer
+        if not code:
+            reply = method.reply()
+            try:
+                reply.ParseFromString(message)
+            except DecodeError as error:
+                text = f"grpc: error unmarshalling response: {error}"
+                raise fault(Code.INTERNAL, text, where, not repeatable) from None
+            return reply
+        doubt = not repeatable and may_be_applied(code, text)
+        if text in TOKEN_REFUSED:
+            return None
+        if not doubt and (text in NOT_APPLIED or code == Code.UNAVAILABLE):
+            direct.avoid(where)
+            return None
+        raise fault(code, text, where, doubt)
+
+
+@coroutine
+def to_the_loop() -> Generator[None, None, None]:
+    """The rest of the coroutine that awaits this is to run in the client's event loop."""
+    yield

@@ -1,0 +1,87 @@
+"""The event loop of blocking clients in a program that gevent has patched.
+
+There a thread is a greenlet, and asyncio allows one running loop per OS thread, so all clients share one loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextvars import Context, ContextVar
+from typing import Any, Final
+from weakref import WeakSet
+
+import gevent
+
+from kvorum.client.blocking.loop_thread import STOP_S, LoopRunner
+
+_client_tasks: Final[ContextVar[WeakSet[asyncio.Task[Any]]]] = ContextVar("client_tasks")
+"""The tasks of the client whose code is running. Closing a client cancels only these."""
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> asyncio.Task[Any]:
+    task: asyncio.Task[Any] = asyncio.Task(coroutine, loop=loop, **options)
+    _client_tasks.get().add(task)
+    return task
+
+
+class _SharedLoop:
+    """Runs in a greenlet for as long as it has clients."""
+
+    def __init__(self) -> None:
+        if asyncio._get_running_loop() is not None:
+            raise RuntimeError("under gevent, Client cannot run beside another asyncio event loop: use AsyncClient")
+        self.clients = 0
+        self.loop = asyncio.new_event_loop()
+        self.loop.set_task_factory(_create_task)
+        self._thread_id = threading.get_native_id()
+        _by_thread[self._thread_id] = self
+        self.greenlet = gevent.spawn(self._run)
+
+    def _run(self) -> None:
+        try:
+            while self.clients:
+                self.loop.run_forever()
+        finally:
+            del _by_thread[self._thread_id]
+            self.loop.close()
+
+
+_by_thread: Final[dict[int, _SharedLoop]] = {}
+
+
+class GeventLoop(LoopRunner):
+    """One client's use of the shared loop; the counterpart of `LoopThread`."""
+
+    def __init__(self) -> None:
+        self._shared = _by_thread.get(threading.get_native_id()) or _SharedLoop()
+        self._shared.clients += 1
+        self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        context = Context()
+        context.run(_client_tasks.set, self._tasks)
+        super().__init__(self._shared.loop, context)
+
+    @property
+    def ident(self) -> int:
+        """What gevent's `threading.get_ident` returns inside the loop."""
+        return id(self._shared.greenlet)
+
+    def stop(self) -> None:
+        """Cancel this client's tasks. The loop exits with its last client."""
+        if self._ended or self._loop.is_closed():
+            return
+        self._ended = True
+        left = threading.Event()
+        self._loop.call_soon_threadsafe(self._loop.create_task, self._leave(left), context=self._context)
+        # The garbage collector may call this in a greenlet that must not block.
+        if gevent.getcurrent() not in (self._shared.greenlet, gevent.get_hub()):
+            left.wait(STOP_S + 1.0)
+
+    async def _leave(self, left: threading.Event) -> None:
+        self._refuse()
+        cancelled = [task for task in self._tasks if task is not asyncio.current_task() and task.cancel()]
+        if cancelled:
+            await asyncio.wait(cancelled, timeout=STOP_S)
+        self._shared.clients -= 1
+        self._loop.stop()  # it is run again if clients remain
+        left.set()

@@ -1,0 +1,170 @@
+"""An event loop in a thread, for callers that block."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextvars import Context
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from kvorum.client.exceptions import Closed
+from kvorum.errors import Code
+
+T = TypeVar("T")
+
+CANCEL_S: Final = 1.0
+"""What a call has to end that its caller has given up."""
+
+STOP_S: Final = 2.0
+"""What tasks have to tidy up when the loop ends."""
+
+
+class Runs(Protocol):
+    """What runs coroutines for a thread that waits for them."""
+
+    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
+        """What the coroutine returns or raises."""
+
+    def each(self, items: AsyncIterator[T], /) -> Iterator[T]:
+        """What an asynchronous iterator gives."""
+
+
+class _Job(Generic[T]):
+    """A coroutine in the loop, and the thread that waits for it."""
+
+    __slots__ = ("_coroutine", "_done", "_error", "_result", "_task")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self._coroutine = coroutine
+        self._done = threading.Lock()
+        self._done.acquire()
+        self._task: asyncio.Task[T] | None = None
+        self._result: T | None = None
+        self._error: BaseException | None = None
+
+    def begin(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._coroutine)
+        self._task.add_done_callback(self._ended)
+
+    def refuse(self) -> None:
+        self._coroutine.close()
+        self._error = Closed("the client was closed", Code.CANCELLED)
+        self._done.release()
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def give_up(self, loop: asyncio.AbstractEventLoop) -> None:
+        """The thread was interrupted: cancel it, and give it a moment to leave nothing behind."""
+        if self._error is None:
+            loop.call_soon_threadsafe(self.cancel)
+            self._done.acquire(timeout=CANCEL_S)
+
+    def _ended(self, task: asyncio.Task[T]) -> None:
+        if task.cancelled():
+            self._error = Closed("the client was closed", Code.CANCELLED)
+        else:
+            self._error = task.exception()
+            if self._error is None:
+                self._result = task.result()
+        self._done.release()
+
+    def wait(self) -> T:
+        """Signals are let in: a lock that is waited for without a time can be interrupted."""
+        self._done.acquire()
+        if self._error is not None:
+            raise self._error
+        return self._result  # type: ignore[return-value]
+
+
+class LoopRunner:
+    """Runs coroutines in an event loop, for threads that wait for them."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context | None = None) -> None:
+        self._loop: Final = loop
+        self._context: Final = context
+        self._jobs: deque[_Job[Any]] = deque()
+        """Those that are to begin."""
+        self._woken = False
+        """Whether the loop will look at them in any case: many threads share one wake."""
+        self._ended = False
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """What the coroutine returns or raises. An interrupted caller leaves it cancelled."""
+        job = _Job(coroutine)
+        self._jobs.append(job)
+        if self._ended:
+            self._refuse()
+        elif not self._woken:
+            self._woken = True
+            try:
+                self._loop.call_soon_threadsafe(self._begin, context=self._context)
+            except RuntimeError:  # it has just been closed
+                self._refuse()
+        try:
+            return job.wait()
+        except BaseException:
+            job.give_up(self._loop)
+            raise
+
+    def _begin(self) -> None:
+        self._woken = False  # first: whoever still sees it set has added its job before
+        while self._jobs:
+            self._jobs.popleft().begin()
+
+    def _refuse(self) -> None:
+        """Nothing begins any more. Several threads may be here."""
+        while True:
+            try:
+                job = self._jobs.popleft()
+            except IndexError:
+                return
+            job.refuse()
+
+
+class LoopThread(LoopRunner):
+    """An event loop in a thread of its own."""
+
+    def __init__(self) -> None:
+        super().__init__(asyncio.new_event_loop())
+        self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
+        self._thread.start()
+
+    @property
+    def ident(self) -> int | None:
+        """As `threading.get_ident` gives it."""
+        return self._thread.ident
+
+    def stop(self) -> None:
+        """End the loop, after its tasks have had a moment to tidy up. Stopping again does nothing."""
+        if self._thread.is_alive() and not self._loop.is_closed():
+            try:
+                self._loop.call_soon_threadsafe(self._loop.stop)
+            except RuntimeError:
+                return  # it has just been closed
+            if threading.current_thread() is not self._thread:
+                self._thread.join(STOP_S + 1.0)
+
+    def _run(self) -> None:
+        asyncio.set_event_loop(self._loop)
+        try:
+            self._loop.run_forever()
+        finally:
+            self._ended = True
+            self._refuse()
+            self._tidy()
+
+    def _tidy(self) -> None:
+        """End what is still under way, and the loop."""
+        loop = self._loop
+        try:
+            tasks = asyncio.all_tasks(loop)
+            for task in tasks:
+                task.cancel()
+            if tasks:
+                loop.run_until_complete(asyncio.wait(tasks, timeout=STOP_S))
+        finally:
+            loop.close()

@@ -1,0 +1,1 @@
+"""The client's KV, lease, auth, cluster and maintenance methods."""

@@ -1,0 +1,137 @@
+"""Calls about users, roles and what they may do."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from kvorum.client import api
+from kvorum.client.exceptions import AuthError, EtcdError
+from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.requests import span
+from kvorum.client.values import Permission, Text
+from kvorum.errors import AUTH_NOT_ENABLED, Code
+from kvorum.pb import auth_pb2 as auth
+from kvorum.pb import rpc_pb2 as rpc
+
+Access = Literal["read", "write", "readwrite"]
+
+_KINDS: Final[dict[Access, auth.Permission.Type]] = {
+    "read": auth.Permission.READ,
+    "write": auth.Permission.WRITE,
+    "readwrite": auth.Permission.READWRITE,
+}
+_NAMES: Final = {kind: name for name, kind in _KINDS.items()}
+
+
+class UserCalls:
+    """Who may do what. Each raises EtcdError."""
+
+    _core: Asks
+
+    async def enable_auth(self, *, timeout: Timeout = ...) -> None:
+        """From now on everybody must log in. There must be a user `root` with the role `root`."""
+        await self._core.ask(api.AUTH_ENABLE, rpc.AuthEnableRequest(), timeout=timeout)
+
+    async def disable_auth(self, *, timeout: Timeout = ...) -> None:
+        """From now on everybody may do everything."""
+        await self._core.ask(api.AUTH_DISABLE, rpc.AuthDisableRequest(), timeout=timeout)
+
+    async def auth_enabled(self, *, timeout: Timeout = ...) -> bool:
+        """Whether everybody must log in."""
+        deadline = Deadline(self._core.limit(timeout))
+        try:
+            return (await self._core.ask(api.AUTH_STATUS, rpc.AuthStatusRequest(), timeout=deadline.left_s)).enabled
+        except EtcdError as error:
+            if error.code != Code.UNIMPLEMENTED:
+                raise
+        try:  # release 3.4 tells whoever logs in, even without a name
+            await self._core.ask(api.AUTHENTICATE, rpc.AuthenticateRequest(), timeout=deadline.left_s)
+        except EtcdError as error:
+            if error.message == AUTH_NOT_ENABLED.message:
+                return False
+            if not isinstance(error, AuthError):
+                raise
+        return True
+
+    async def users(self, *, timeout: Timeout = ...) -> tuple[str, ...]:
+        """The names of all users."""
+        return tuple((await self._core.ask(api.USER_LIST, rpc.AuthUserListRequest(), timeout=timeout)).users)
+
+    async def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = ...) -> None:
+        """Add a user; without a password it logs in by a certificate with its name."""
+        request = rpc.AuthUserAddRequest(
+            name=name, password=password or "", options=auth.UserAddOptions(no_password=password is None)
+        )
+        await self._core.ask(api.USER_ADD, request, timeout=timeout)
+
+    async def delete_user(self, name: str, *, timeout: Timeout = ...) -> None:
+        """Delete a user."""
+        await self._core.ask(api.USER_DELETE, rpc.AuthUserDeleteRequest(name=name), timeout=timeout)
+
+    async def change_password(self, name: str, password: str, *, timeout: Timeout = ...) -> None:
+        """Give a user another password."""
+        request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
+        await self._core.ask(api.USER_CHANGE_PASSWORD, request, timeout=timeout)
+
+    async def roles_of(self, user: str, *, timeout: Timeout = ...) -> tuple[str, ...]:
+        """The roles that a user has."""
+        return tuple((await self._core.ask(api.USER_GET, rpc.AuthUserGetRequest(name=user), timeout=timeout)).roles)
+
+    async def grant_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
+        """Give a user a role."""
+        request = rpc.AuthUserGrantRoleRequest(user=user, role=role)
+        await self._core.ask(api.USER_GRANT_ROLE, request, timeout=timeout)
+
+    async def revoke_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
+        """Take a role from a user."""
+        request = rpc.AuthUserRevokeRoleRequest(name=user, role=role)
+        await self._core.ask(api.USER_REVOKE_ROLE, request, timeout=timeout)
+
+    async def roles(self, *, timeout: Timeout = ...) -> tuple[str, ...]:
+        """The names of all roles."""
+        return tuple((await self._core.ask(api.ROLE_LIST, rpc.AuthRoleListRequest(), timeout=timeout)).roles)
+
+    async def add_role(self, name: str, *, timeout: Timeout = ...) -> None:
+        """Add a role, which may do nothing yet."""
+        await self._core.ask(api.ROLE_ADD, rpc.AuthRoleAddRequest(name=name), timeout=timeout)
+
+    async def delete_role(self, name: str, *, timeout: Timeout = ...) -> None:
+        """Delete a role, and take it from all users."""
+        await self._core.ask(api.ROLE_DELETE, rpc.AuthRoleDeleteRequest(role=name), timeout=timeout)
+
+    async def permissions(self, role: str, *, timeout: Timeout = ...) -> tuple[Permission, ...]:
+        """What a role may do."""
+        reply = await self._core.ask(api.ROLE_GET, rpc.AuthRoleGetRequest(role=role), timeout=timeout)
+        return tuple(Permission(_NAMES[one.permType], one.key, one.range_end) for one in reply.perm)
+
+    async def allow(
+        self,
+        role: str,
+        access: Access,
+        key: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        timeout: Timeout = ...,
+    ) -> None:
+        """Let a role read or write a key or a range."""
+        first, last = span(key, prefix, start, end)
+        permission = auth.Permission(permType=_KINDS[access], key=first, range_end=last)
+        request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
+        await self._core.ask(api.ROLE_GRANT_PERMISSION, request, timeout=timeout)
+
+    async def forbid(
+        self,
+        role: str,
+        key: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        timeout: Timeout = ...,
+    ) -> None:
+        """Take back what `allow` has given for exactly this key or range."""
+        first, last = span(key, prefix, start, end)
+        request = rpc.AuthRoleRevokePermissionRequest(role=role, key=first, range_end=last)
+        await self._core.ask(api.ROLE_REVOKE_PERMISSION, request, timeout=timeout)

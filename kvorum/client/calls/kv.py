@@ -1,0 +1,216 @@
+"""Calls about keys and leases."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from typing import TYPE_CHECKING
+
+from kvorum import errors
+from kvorum.client import api, values
+from kvorum.client.calls.lease import grant, revoke
+from kvorum.client.exceptions import Conflict, LeaseNotFound
+from kvorum.client.interfaces import Asks, Timeout
+from kvorum.client.requests import LeaseId, Sort, lease_id, put_request, range_request, span
+from kvorum.client.values import Deleted, KeyValue, LeaseInfo, Page, Text, Written
+from kvorum.pb import rpc_pb2 as rpc
+
+if TYPE_CHECKING:
+    from kvorum.client.operations import Condition, Operation
+    from kvorum.client.values import Done
+
+SCAN_PAGE = 1000
+"""Keys of one page, as the reference's mirror reads them."""
+
+
+class KeyCalls:
+    """Reads and writes. Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
+
+    _core: Asks
+
+    async def get(
+        self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Timeout = ...
+    ) -> KeyValue | None:
+        """A key as it is, or was at `revision`; None if it does not exist. `serializable`: from the member that is
+        asked, as new as that is, also while the cluster has no leader."""
+        request = rpc.RangeRequest(key=values.to_bytes(key))
+        if revision:
+            request.revision = revision
+        if serializable:
+            request.serializable = True
+        reply = await self._core.ask(api.RANGE, request, timeout=timeout)
+        return values.key_value(reply.kvs[0]) if reply.kvs else None
+
+    async def range(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        limit: int = 0,
+        revision: int = 0,
+        serializable: bool = False,
+        sort: Sort | None = None,
+        descending: bool = False,
+        keys_only: bool = False,
+        timeout: Timeout = ...,
+    ) -> Page:
+        """All keys with a prefix, or from `start` on and before `end`, in one reply."""
+        request = range_request(
+            span(None, prefix, start, end),
+            limit=limit,
+            revision=revision,
+            serializable=serializable,
+            sort=sort,
+            descending=descending,
+            keys_only=keys_only,
+        )
+        return values.page(await self._core.ask(api.RANGE, request, timeout=timeout))
+
+    async def count(
+        self,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        revision: int = 0,
+        timeout: Timeout = ...,
+    ) -> int:
+        """How many keys there are in a range."""
+        request = range_request(span(None, prefix, start, end), revision=revision, count_only=True)
+        return (await self._core.ask(api.RANGE, request, timeout=timeout)).count
+
+    async def put(
+        self,
+        key: Text,
+        value: Text,
+        *,
+        lease: LeaseId = 0,
+        previous: bool = False,
+        if_revision: int | None = None,
+        if_value: Text | None = None,
+        timeout: Timeout = ...,
+    ) -> Written:
+        """Write a key. With `if_revision` only while that is its `mod_revision` (0: it does not exist), with `if_value`
+        only while it has that value; else raises Conflict."""
+        if if_revision is None and if_value is None:
+            request = put_request(key, value, lease, previous)
+            return values.written(await self._core.ask(api.PUT, request, timeout=timeout))
+        from kvorum.client.operations import Put
+
+        done = await self._guarded(key, Put(key, value, lease, previous), if_revision, if_value, timeout)
+        return Written(done.revision, done[0].previous)
+
+    async def delete(
+        self,
+        key: Text | None = None,
+        *,
+        prefix: Text | None = None,
+        start: Text | None = None,
+        end: Text | None = None,
+        previous: bool = False,
+        if_revision: int | None = None,
+        if_value: Text | None = None,
+        timeout: Timeout = ...,
+    ) -> Deleted:
+        """Delete a key, or a range. The guards are those of `put`, and go with a single key."""
+        first, last = span(key, prefix, start, end)
+        if if_revision is None and if_value is None:
+            request = rpc.DeleteRangeRequest(key=first, range_end=last, prev_kv=previous)
+            return values.deleted(await self._core.ask(api.DELETE_RANGE, request, timeout=timeout))
+        if key is None:
+            raise TypeError("if_revision and if_value go with a single key")
+        from kvorum.client.operations import Delete
+
+        done = await self._guarded(key, Delete(key, previous=previous), if_revision, if_value, timeout)
+        return Deleted(done[0].count, done.revision, done[0].previous)
+
+    async def txn(
+        self,
+        when: Sequence[Condition] = (),
+        then: Sequence[Operation] = (),
+        other: Sequence[Operation] = (),
+        *,
+        timeout: Timeout = ...,
+    ) -> Done:
+        """If all conditions hold do `then`, else `other`, at one revision."""
+        from kvorum.client.operations import Txn
+
+        txn = Txn(when, then, other)
+        reply = await self._core.ask(api.TXN, txn.to_request(), timeout=timeout)
+        return txn.done(reply, reply.header.revision)
+
+    async def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = ...) -> None:
+        """Forget the history before a revision. `physical`: return when the database is done with it."""
+        await self._core.ask(api.COMPACT, rpc.CompactionRequest(revision=revision, physical=physical), timeout=timeout)
+
+    async def _guarded(
+        self, key: Text, operation: Operation, revision: int | None, value: Text | None, timeout: Timeout
+    ) -> Done:
+        """The operation, if the key is as wanted; else raises Conflict."""
+        from kvorum.client.operations import Get, Key
+
+        when: list[Condition] = []
+        if revision is not None:
+            when.append(Key(key).mod_revision == revision)
+        if value is not None:
+            when.append(Key(key).value == value)
+        done = await self.txn(when, [operation], [Get(key)], timeout=timeout)
+        if not done:
+            current: KeyValue | None = done[0]
+            found = f"has revision {current.mod_revision}" if current is not None else "does not exist"
+            raise Conflict(f"{key!r} {found}", current)
+        return done
+
+    # Leases by their number.
+
+    async def grant_lease(self, ttl: int, *, id: int = 0, timeout: Timeout = ...) -> int:
+        """Make a lease of `ttl` seconds and give its number. Nobody renews it: see `lease` for one that is."""
+        return (await grant(self._core, ttl, id, timeout)).ID
+
+    async def revoke_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> None:
+        """End a lease and delete its keys. Raises LeaseNotFound if it is gone."""
+        await revoke(self._core, lease_id(lease), timeout)
+
+    async def renew_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> int:
+        """Renew a lease once; gives the seconds it has now. Raises LeaseNotFound."""
+        reply = await self._core.renew(lease_id(lease), timeout)
+        if reply.TTL <= 0:
+            raise LeaseNotFound(errors.LEASE_NOT_FOUND.message, errors.LEASE_NOT_FOUND.code)
+        return reply.TTL
+
+    async def keep_alive_once(self, lease: LeaseId, *, timeout: Timeout = ...) -> rpc.LeaseKeepAliveResponse:
+        """Renew a lease once; the API's reply, whose TTL is 0 when the lease is gone."""
+        return await self._core.renew(lease_id(lease), timeout)
+
+    async def lease_info(self, lease: LeaseId, *, keys: bool = False, timeout: Timeout = ...) -> LeaseInfo:
+        """How long a lease has, and on wish its keys. Raises LeaseNotFound."""
+        request = rpc.LeaseTimeToLiveRequest(ID=lease_id(lease), keys=keys)
+        reply = await self._core.ask(api.TIME_TO_LIVE, request, timeout=timeout)
+        if reply.TTL < 0:
+            raise LeaseNotFound(errors.LEASE_NOT_FOUND.message, errors.LEASE_NOT_FOUND.code)
+        return LeaseInfo(reply.ID, reply.TTL, reply.grantedTTL, tuple(reply.keys))
+
+    async def leases(self, *, timeout: Timeout = ...) -> tuple[int, ...]:
+        """The numbers of all leases."""
+        reply = await self._core.ask(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), timeout=timeout)
+        return tuple(lease.ID for lease in reply.leases)
+
+
+async def pages(
+    core: Asks,
+    where: tuple[bytes, bytes],
+    *,
+    revision: int = 0,
+    keys_only: bool = False,
+    timeout: Timeout = ...,
+) -> AsyncIterator[Page]:
+    """A range in pages, all at one revision: the given one, or that of the first page, which all of them name."""
+    first, last = where
+    while True:
+        request = rpc.RangeRequest(key=first, range_end=last, limit=SCAN_PAGE, revision=revision, keys_only=keys_only)
+        page = values.page(await core.ask(api.RANGE, request, timeout=timeout))
+        revision = revision or page.revision
+        yield Page(page.items, page.count, page.more, revision)
+        if not page.more:
+            return
+        first = page.items[-1].key + b"\0"

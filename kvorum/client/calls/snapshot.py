@@ -1,0 +1,62 @@
+"""A snapshot on its way into a file."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from kvorum.client.exceptions import Corrupt
+from kvorum.client.values import Snapshot
+from kvorum.errors import Code
+from kvorum.pb import rpc_pb2 as rpc
+
+HASH_BYTES: Final = hashlib.sha256().digest_size
+PAGE_BYTES: Final = 512
+"""A database is a multiple of this long; what is over is the hash of all before it."""
+
+
+async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:
+    """Write it beside `path`, and give it that name once it is whole. Raises Corrupt when its hash is wrong, and
+    OSError, also for a path that is a device or the like: it would be replaced."""
+    target = Path(path).resolve()
+    if target.exists() and not target.is_file():
+        raise FileExistsError(errno.EEXIST, "Is no ordinary file", str(path))
+    part = target.with_name(f"{target.name}.part")
+    version = ""
+    size = 0
+    digest = hashlib.sha256()
+    held = b""
+    file = await asyncio.to_thread(_create, part)
+    try:
+        async for reply in replies:
+            version = reply.version or version
+            size += len(reply.blob)
+            held += reply.blob
+            digest.update(held[:-HASH_BYTES])
+            held = held[-HASH_BYTES:]
+            await asyncio.to_thread(file.write, reply.blob)
+        if size % PAGE_BYTES != HASH_BYTES or held != digest.digest():
+            raise Corrupt(f"the snapshot has arrived damaged or short: {size} bytes", Code.DATA_LOSS)
+        await asyncio.to_thread(_finish, file, part, target)
+    except BaseException:
+        file.close()
+        part.unlink(missing_ok=True)
+        raise
+    return Snapshot(str(Path(path)), size, version)
+
+
+def _create(path: Path) -> BinaryIO:
+    """Only its owner may read it: it has every key."""
+    return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
+
+
+def _finish(file: BinaryIO, part: Path, target: Path) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+    file.close()
+    part.replace(target)

@@ -1,0 +1,1 @@
+"""Wrappers around the client's core: key namespaces and revision ordering."""

@@ -1,0 +1,1 @@
+"""Coordination recipes: locks, elections, barriers, queues, STM, mirroring and service naming."""

@@ -1,0 +1,82 @@
+"""Carries the recipes of `recipes` out from outside the cluster: their requests, and their waits as watches."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
+
+from kvorum.client import api
+from kvorum.client.api import Method
+from kvorum.client.core import PAUSE_MAX_S, Core
+from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
+from kvorum.client.recipes.protocol import NextEvent, Steps, Tell
+from kvorum.client.watch import AsyncWatchReplies
+from kvorum.errors import ApiError, Code, Status
+from kvorum.pb import rpc_pb2 as rpc
+
+T = TypeVar("T")
+
+_METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
+    method.request: method for method in (api.TXN, api.RANGE, api.DELETE_RANGE, api.LEASE_GRANT)
+}
+
+
+async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None) -> T:
+    """What the recipe returns. Raises LockTimeout when it is still waiting at `give_up_at` (monotonic clock), and
+    EtcdError; who calls tidies up."""
+    answer: Any = None
+    error: ApiError | None = None
+    try:
+        while True:
+            want = steps.send(answer) if error is None else steps.throw(error)
+            answer, error = None, None
+            if isinstance(want, NextEvent):
+                left_s = None if give_up_at is None else give_up_at - time.monotonic()
+                try:
+                    async with asyncio.timeout(left_s):
+                        answer = await first_event(core, want)
+                except TimeoutError:
+                    raise LockTimeout("somebody else holds it", Code.DEADLINE_EXCEEDED) from None
+            elif not isinstance(want, Tell):
+                try:
+                    answer = await insist(core, _METHODS[type(want)], want, give_up_at)
+                except EtcdError as refusal:
+                    error = ApiError(Status(refusal.code, refusal.message))
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    finally:
+        steps.close()
+
+
+async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at: float | None = None) -> Any:
+    """The reply to a request of a recipe. One whose answer was lost is sent again: they are all guarded, so that it
+    does no harm to do one twice."""
+    while True:
+        try:
+            return await core.ask(method, request)
+        except (Unavailable, Timeout, Busy):
+            if give_up_at is not None and time.monotonic() >= give_up_at:
+                raise
+            await asyncio.sleep(PAUSE_MAX_S)
+
+
+async def first_event(core: Core, want: NextEvent) -> rpc.WatchResponse:
+    """The first event at any of the watches, alone; none when history was compacted or rolled back."""
+    watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in want.watches]
+    tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        reply = done.pop().result()
+    except Compacted:
+        return rpc.WatchResponse()
+    finally:
+        for task, watch in zip(tasks, watches, strict=True):
+            task.cancel()
+            watch.close()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    first = reply.events[0]
+    return rpc.WatchResponse(header=rpc.ResponseHeader(revision=first.kv.mod_revision), events=[first])

@@ -1,0 +1,155 @@
+"""A prefix as a dictionary that keeps itself up to date: one read, then a watch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from types import TracebackType
+from typing import Final, Self
+
+from kvorum.client import api, values
+from kvorum.client.core import PAUSE_MAX_S, Core
+from kvorum.client.exceptions import Closed, Compacted, EtcdError, FutureRevision, Timeout, Unavailable
+from kvorum.client.requests import span
+from kvorum.client.settings import log
+from kvorum.client.values import KeyValue, Text, to_bytes
+from kvorum.client.watch import AsyncWatchReplies
+from kvorum.errors import Code
+from kvorum.pb import mvcc_pb2 as mvcc
+from kvorum.pb import rpc_pb2 as rpc
+
+PAGE: Final = 1000
+
+
+class AsyncLive(Mapping[Text, KeyValue]):
+    """All keys with a prefix, as they are a moment later: `cfg["cfg/mode"].text`. Read it while `async with` is open.
+
+    It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
+    """
+
+    def __init__(self, core: Core, prefix: Text) -> None:
+        self._core = core
+        self._range = span(prefix=prefix)
+        self._items: dict[bytes, KeyValue] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._changed = asyncio.Condition()
+        self._error: EtcdError | None = None
+        self._reloads = 0
+        self._reloads_reported = 0
+        """A reload after a rollback is a change that does not raise the revision."""
+        self.revision = 0
+        """It is as the store was at this revision, or later."""
+
+    # As a mapping. Keys go in as text or bytes, and come out as bytes.
+
+    def __getitem__(self, key: Text) -> KeyValue:
+        return self._items[to_bytes(key)]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(list(self._items))
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, str | bytes) and to_bytes(key) in self._items
+
+    async def open(self) -> Self:
+        """Read everything once, and follow from there."""
+        if self._task is None:
+            self._error = None
+            watch = await self._read()
+            self._task = asyncio.get_running_loop().create_task(self._follow(watch))
+        return self
+
+    async def changed(self, after: int | None = None) -> int:
+        """Wait for the next change; gives its revision. With `after` return at once if there was one since. Raises
+        EtcdError when it cannot go on, and Closed after `close`."""
+        seen = self.revision if after is None else after
+        reloads = self._reloads_reported if seen > self.revision else self._reloads
+
+        def has_changed() -> bool:
+            return self.revision > seen or self._reloads > reloads
+
+        async with self._changed:
+            await self._changed.wait_for(lambda: has_changed() or self._error is not None)
+        if not has_changed() and self._error is not None:
+            raise self._error
+        self._reloads_reported = self._reloads
+        return self.revision
+
+    async def close(self) -> None:
+        """Follow no more; what is there stays as it is. Who waits for a change gets Closed."""
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+        self._error = self._error or Closed("the live prefix is closed", Code.CANCELLED)
+        await self._tell(self.revision)
+
+    async def __aenter__(self) -> Self:
+        return await self.open()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def _read(self) -> AsyncWatchReplies:
+        """Everything at one revision, and what follows it."""
+        items: dict[bytes, KeyValue] = {}
+        first, last = self._range
+        revision = 0
+        while True:
+            reply = await self._core.ask(
+                api.RANGE, rpc.RangeRequest(key=first, range_end=last, limit=PAGE, revision=revision)
+            )
+            revision = revision or reply.header.revision
+            for message in reply.kvs:
+                items[message.key] = values.key_value(message)
+            if not reply.more:
+                break
+            first = reply.kvs[-1].key + b"\0"
+        self._items = items
+        if revision <= self.revision:
+            self._reloads += 1
+        await self._tell(revision)
+        request = rpc.WatchCreateRequest(key=self._range[0], range_end=self._range[1], start_revision=revision + 1)
+        return AsyncWatchReplies(self._core, request, seen=revision)
+
+    async def _follow(self, watch: AsyncWatchReplies) -> None:
+        try:
+            while True:
+                try:
+                    reply = await watch.next()
+                except Compacted as error:
+                    log().info("reloading a live prefix: %s", error)
+                    watch = await self._read_again()
+                    continue
+                for event in reply.events:
+                    if event.type == mvcc.Event.DELETE:
+                        self._items.pop(event.kv.key, None)
+                    else:
+                        self._items[event.kv.key] = values.key_value(event.kv)
+                await self._tell(reply.events[-1].kv.mod_revision)
+        except EtcdError as error:
+            if not isinstance(error, Closed):
+                log().warning("a live prefix is no longer updated: %s", error)
+            self._error = error
+            await self._tell(self.revision)
+        finally:
+            watch.close()
+
+    async def _read_again(self) -> AsyncWatchReplies:
+        while True:
+            try:
+                return await self._read()
+            except (Unavailable, Timeout, Compacted, FutureRevision):
+                await asyncio.sleep(PAUSE_MAX_S)
+
+    async def _tell(self, revision: int) -> None:
+        async with self._changed:
+            self.revision = revision
+            self._changed.notify_all()

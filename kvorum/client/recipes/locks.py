@@ -1,0 +1,242 @@
+"""Locks and elections: what is held under a name, by one at a time, in the order of asking.
+
+Each has a lease of its own, so that two threads or tasks of a program are two to each other, and giving it up is ending
+the lease. Keys are those of the Go client: programs of both exclude each other.
+
+No lease can prove exclusion to others: a process that stood still may believe that it holds what it has lost. `fence`
+grows with every holder. Give it to what the lock protects, and let that refuse a lower one; in the store itself put
+`held` into the condition of the transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from kvorum.client import api, values
+from kvorum.client.core import Core
+from kvorum.client.exceptions import EtcdError, LockError, LockLost, NotLeader
+from kvorum.client.interfaces import Timeout
+from kvorum.client.leases import AsyncLease
+from kvorum.client.operations import Condition, Key, Put, Txn
+from kvorum.client.recipes import protocol
+from kvorum.client.recipes.driver import carry_out, first_event, insist
+from kvorum.client.recipes.protocol import NextEvent, Place, Steps
+from kvorum.client.values import KeyValue, Text, to_bytes
+from kvorum.errors import ApiError
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.ranges import end_of_prefix
+
+
+class AsyncHold:
+    """Something that one holds at a time, or waits for. `async with` waits, and never runs its body without it.
+
+    If it is lost inside the body, the body is cancelled and LockLost raised.
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        new_lease: Callable[[], AsyncLease],
+        name: Text,
+        steps: Callable[[int], Steps[Place]],
+        wait: float | None,
+    ) -> None:
+        self._core = core
+        self._new_lease = new_lease
+        self._lease = new_lease()
+        self._steps = steps
+        self._wait_s = wait
+        self._place: Place | None = None
+        self._body: asyncio.Task[object] | None = None
+        self._cancelled_before = 0
+        self._interrupted = False
+        self.name = to_bytes(name)
+
+    @property
+    def lost(self) -> asyncio.Event:
+        """Set when it is lost: its lease expired, was revoked, or could not be renewed in time."""
+        return self._lease.lost
+
+    @property
+    def locked(self) -> bool:
+        """Whether it is surely held."""
+        return self._place is not None and self._lease.alive
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key. Raises LockError when it is not held."""
+        return self._held_place().key
+
+    @property
+    def lease_id(self) -> int:
+        """The lease that it is held by. Raises LockError when it is not held."""
+        return self._held_place().lease
+
+    @property
+    def header(self) -> rpc.ResponseHeader:
+        """Of the API's reply that made the key. Raises LockError when it is not held."""
+        return self._held_place().header
+
+    @property
+    def fence(self) -> int:
+        """A number that grows with every holder. Raises LockError when it is not held."""
+        return self._held_place().revision
+
+    @property
+    def held(self) -> Condition:
+        """For transactions: it is still held. Raises LockError when it is not."""
+        place = self._held_place()
+        return Key(place.key).create_revision == place.revision
+
+    def when_lost(self, listener: Callable[[], object]) -> None:
+        """Have it called once when it is lost, in the event loop."""
+        self._lease.when_lost(listener)
+
+    async def acquire(self, *, wait: float | None = None) -> Self:
+        """Wait until it is held, or for `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost when its
+        lease ended meanwhile."""
+        if self._place is not None:
+            raise LockError(f"{self.name!r} is held already")
+        limit_s = self._wait_s if wait is None else wait
+        give_up_at = None if limit_s is None else time.monotonic() + limit_s
+        self._lease = self._new_lease()
+        await self._lease.open()
+        waiting = asyncio.ensure_future(carry_out(self._core, self._steps(self._lease.id), give_up_at))
+        self._lease.when_lost(waiting.cancel)
+        try:
+            place = await waiting
+            if not self._lease.alive:
+                raise LockLost(f"the lease of {self.name!r} ended while it was waited for")
+            self._place = place
+        except asyncio.CancelledError:
+            if self._lease.lost.is_set() and waiting.cancelled():
+                raise LockLost(f"the lease of {self.name!r} ended while it was waited for") from None
+            waiting.cancel()
+            raise
+        except ApiError as error:
+            raise LockLost(f"{error.status.message}: {self.name!r}", error.status.code) from None
+        finally:
+            self._lease.forget(waiting.cancel)
+            if self._place is None:
+                self._core.tidy(self._lease.close())
+        return self
+
+    async def release(self) -> None:
+        """Give it up: the next one has it at once, or, if no member can be reached, when the lease has ended. Raises
+        LockLost if it was lost before, and LockError if it was not held."""
+        if self._place is None:
+            raise LockError(f"{self.name!r} is not held")
+        self._place = None
+        lost = not self._lease.alive
+        await self._lease.close()
+        if lost:
+            raise LockLost(f"{self.name!r} was lost before it was released")
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        task = self._body = asyncio.current_task()
+        assert task is not None
+        self._cancelled_before = task.cancelling()
+        self._interrupted = False
+        self._lease.when_lost(self._interrupt)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        task, self._body = self._body, None
+        assert task is not None
+        self._lease.forget(self._interrupt)
+        if self._interrupted:
+            only_ours = task.uncancel() <= self._cancelled_before
+            self._place = None
+            self._core.tidy(self._lease.close())
+            if error is None or (only_ours and isinstance(error, asyncio.CancelledError)):
+                raise LockLost(f"{self.name!r} was lost while it was held") from None
+            return
+        try:
+            await self.release()
+        except EtcdError:
+            if error is None:
+                raise
+
+    def _interrupt(self) -> None:
+        if self._body is not None:
+            self._interrupted = True
+            self._body.cancel()
+
+    def _held_place(self) -> Place:
+        if self._place is None:
+            raise LockError(f"{self.name!r} is not held")
+        return self._place
+
+
+class AsyncLock(AsyncHold):
+    """A lock; see `AsyncHold`."""
+
+
+class AsyncTerm(AsyncHold):
+    """The time in which the caller leads; see `AsyncHold`."""
+
+    async def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
+        """Tell another value to those who observe the election. Raises NotLeader."""
+        place = self._held_place()
+        txn = Txn([self.held], [Put(place.key, value, place.lease)])
+        reply = await self._core.ask(api.TXN, txn.to_request(), timeout=timeout)
+        if not reply.succeeded:
+            raise NotLeader("election: not leader")
+
+
+def lock(core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None) -> AsyncLock:
+    """One of a name, not yet held."""
+    return AsyncLock(core, new_lease, name, partial(protocol.acquire, to_bytes(name)), wait)
+
+
+def shared_lock(
+    core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None, *, write: bool
+) -> AsyncLock:
+    """One of a name that readers share, not yet held."""
+
+    def take(lease: int) -> Steps[Place]:
+        return protocol.acquire_shared(to_bytes(name), lease, time.time_ns(), write=write)
+
+    return AsyncLock(core, new_lease, name, take, wait)
+
+
+def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value: Text, wait: float | None) -> AsyncTerm:
+    """A candidacy that has not begun."""
+    return AsyncTerm(core, new_lease, name, partial(protocol.acquire, to_bytes(name), value=to_bytes(value)), wait)
+
+
+async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | None:
+    """Who leads now."""
+    prefix = to_bytes(name) + b"/"
+    request = rpc.RangeRequest(
+        key=prefix,
+        range_end=end_of_prefix(prefix),
+        sort_target=rpc.RangeRequest.CREATE,
+        sort_order=rpc.RangeRequest.ASCEND,
+        limit=1,
+    )
+    reply = await core.ask(api.RANGE, request, timeout=timeout)
+    return values.key_value(reply.kvs[0]) if reply.kvs else None
+
+
+async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
+    """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
+    quickly may be left out."""
+    steps = protocol.observe(to_bytes(name))
+    want = next(steps)
+    while True:
+        if isinstance(want, protocol.Tell):
+            yield values.key_value(want.reply.kv)  # type: ignore[attr-defined]
+            want = steps.send(None)
+        elif isinstance(want, NextEvent):
+            want = steps.send(await first_event(core, want))
+        else:
+            want = steps.send(await insist(core, api.RANGE, want))

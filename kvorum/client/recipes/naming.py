@@ -1,0 +1,102 @@
+"""Addresses of a service, as the Go client's naming package keeps them: gRPC programs of both find each other."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvorum.client import api, values
+from kvorum.client.core import Core
+from kvorum.client.exceptions import Compacted, InvalidRequest
+from kvorum.client.interfaces import Timeout
+from kvorum.client.operations import Put
+from kvorum.client.requests import LeaseId, span
+from kvorum.client.values import Text, to_bytes
+from kvorum.client.watch import AsyncWatchReplies
+from kvorum.errors import Code
+from kvorum.pb import mvcc_pb2 as mvcc
+from kvorum.pb import rpc_pb2 as rpc
+
+
+@dataclass(frozen=True, slots=True)
+class Address:
+    """Where one instance of a service listens."""
+
+    address: str
+    metadata: Any = None
+    """What it says of itself, as JSON can hold it."""
+
+
+class AsyncService:
+    """The instances of one service, by names of their own choice."""
+
+    def __init__(self, core: Core, name: Text) -> None:
+        self._core = core
+        self.name = to_bytes(name)
+        self._prefix = self.name + b"/"
+
+    async def add(
+        self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId = 0, timeout: Timeout = ...
+    ) -> None:
+        """Tell where an instance listens; with a lease only while that lives."""
+        if not address:
+            raise InvalidRequest("an instance needs an address", Code.INVALID_ARGUMENT)
+        value = json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}, separators=(",", ":"))
+        put = Put(self._prefix + to_bytes(instance), value, lease)
+        await self._core.ask(api.PUT, put.to_request(), timeout=timeout)
+
+    async def remove(self, instance: Text, *, timeout: Timeout = ...) -> None:
+        """An instance is no longer there."""
+        request = rpc.DeleteRangeRequest(key=self._prefix + to_bytes(instance))
+        await self._core.ask(api.DELETE_RANGE, request, timeout=timeout)
+
+    async def instances(self, *, timeout: Timeout = ...) -> Mapping[bytes, Address]:
+        """All there are, by name."""
+        return (await self._read(timeout))[0]
+
+    async def watch(self) -> AsyncIterator[Mapping[bytes, Address]]:
+        """All there are now, then again after each change."""
+        while True:
+            found, revision = await self._read(...)
+            yield dict(found)
+            first, last = span(prefix=self._prefix)
+            replies = AsyncWatchReplies(
+                self._core,
+                rpc.WatchCreateRequest(key=first, range_end=last, start_revision=revision + 1),
+                seen=revision,
+            )
+            try:
+                while True:
+                    for event in (await replies.next()).events:
+                        name = event.kv.key.removeprefix(self._prefix)
+                        address = read(event.kv.value) if event.type == mvcc.Event.PUT else None
+                        if address is None:
+                            found.pop(name, None)
+                        else:
+                            found[name] = address
+                    yield dict(found)
+            except Compacted:
+                continue
+            finally:
+                replies.close()
+
+    async def _read(self, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
+        first, last = span(prefix=self._prefix)
+        page = values.page(
+            await self._core.ask(api.RANGE, rpc.RangeRequest(key=first, range_end=last), timeout=timeout)
+        )
+        read_all = {item.key.removeprefix(self._prefix): read(item.value) for item in page.items}
+        return {name: address for name, address in read_all.items() if address is not None}, page.revision
+
+
+def read(value: bytes) -> Address | None:
+    """What an instance has told; None for what is no such thing: it is passed over, as the Go client does."""
+    try:
+        told = json.loads(value)
+    except ValueError:
+        return None
+    if not isinstance(told, dict) or not isinstance(told.get("Addr"), str):
+        return None
+    return Address(told["Addr"], told.get("Metadata"))

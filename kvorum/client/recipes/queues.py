@@ -1,0 +1,112 @@
+"""Queues that any number of processes fill and empty. Keys are those of the Go client."""
+
+from __future__ import annotations
+
+import time
+
+from kvorum.client import api
+from kvorum.client.core import Core
+from kvorum.client.interfaces import Deadline, Timeout
+from kvorum.client.operations import Delete, Key, Put, Txn, missing
+from kvorum.client.recipes.driver import first_event
+from kvorum.client.recipes.protocol import NextEvent
+from kvorum.client.values import Text, to_bytes
+from kvorum.pb import mvcc_pb2 as mvcc
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.ranges import end_of_prefix
+
+HIGHEST_PRIORITY = 65535
+
+
+class AsyncQueue:
+    """First in, first out. An item is given to one taker, and is gone from the queue then."""
+
+    _order = rpc.RangeRequest.MOD
+
+    def __init__(self, core: Core, name: Text) -> None:
+        self._core = core
+        self.name = to_bytes(name)
+        self._prefix = self.name + b"/"
+
+    async def put(self, item: Text, *, timeout: Timeout = ...) -> None:
+        """Add an item."""
+        deadline = Deadline(self._core.limit(timeout))
+        stamp = time.time_ns()
+        while True:
+            key = self._prefix + b"%d" % stamp
+            txn = Txn([missing(key)], [Put(key, item)])
+            if (await self._core.ask(api.TXN, txn.to_request(), timeout=deadline.left_s)).succeeded:
+                return
+            stamp += 1
+
+    async def take(self) -> bytes:
+        """The next item; waits until there is one."""
+        while True:
+            item, revision = await self._try_take(Deadline(self._core.limit(...)))
+            if item is not None:
+                return item
+            if not revision:
+                continue
+            put = rpc.WatchCreateRequest(
+                key=self._prefix,
+                range_end=end_of_prefix(self._prefix),
+                start_revision=revision + 1,
+                filters=[rpc.WatchCreateRequest.NODELETE],
+            )
+            await first_event(self._core, NextEvent((put,)))
+
+    async def take_now(self, *, timeout: Timeout = ...) -> bytes | None:
+        """The next item, or None if there is none."""
+        deadline = Deadline(self._core.limit(timeout))
+        while True:
+            item, revision = await self._try_take(deadline)
+            if item is not None or revision:
+                return item
+
+    async def _try_take(self, deadline: Deadline) -> tuple[bytes | None, int]:
+        """(item, revision at which there was none); neither if somebody else was faster."""
+        first = rpc.RangeRequest(
+            key=self._prefix,
+            range_end=end_of_prefix(self._prefix),
+            sort_target=self._order,
+            sort_order=rpc.RangeRequest.ASCEND,
+            limit=1,
+        )
+        reply = await self._core.ask(api.RANGE, first, timeout=deadline.left_s)
+        if not reply.kvs:
+            return None, reply.header.revision
+        found: mvcc.KeyValue = reply.kvs[0]
+        claim = Txn([Key(found.key).mod_revision == found.mod_revision], [Delete(found.key)])
+        done = await self._core.ask(api.TXN, claim.to_request(), timeout=deadline.left_s)
+        return (found.value if done.succeeded else None), 0
+
+
+class AsyncPriorityQueue(AsyncQueue):
+    """The lowest number first; of one number, first in, first out."""
+
+    _order = rpc.RangeRequest.KEY
+
+    async def put(self, item: Text, priority: int = 0, *, timeout: Timeout = ...) -> None:
+        """Add an item."""
+        if not 0 <= priority <= HIGHEST_PRIORITY:
+            raise ValueError(f"priorities are from 0 to {HIGHEST_PRIORITY}")
+        group = self._prefix + b"%05d" % priority
+        counter = b"__" + group
+        last = rpc.RangeRequest(
+            key=group + b"/",
+            range_end=end_of_prefix(group + b"/"),
+            sort_target=rpc.RangeRequest.KEY,
+            sort_order=rpc.RangeRequest.DESCEND,
+            limit=1,
+            keys_only=True,
+        )
+        deadline = Deadline(self._core.limit(timeout))
+        while True:
+            reply = await self._core.ask(api.RANGE, last, timeout=deadline.left_s)
+            number = int(reply.kvs[0].key.rpartition(b"/")[2]) + 1 if reply.kvs else 0
+            txn = Txn(
+                [Key(counter).mod_revision < reply.header.revision + 1],
+                [Put(counter, b""), Put(group + b"/%016d" % number, item)],
+            )
+            if (await self._core.ask(api.TXN, txn.to_request(), timeout=deadline.left_s)).succeeded:
+                return

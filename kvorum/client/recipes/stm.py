@@ -1,0 +1,169 @@
+"""Transactions written as functions (software transactional memory), with the four levels of the Go client.
+
+The function reads and writes through a handle. Its writes are kept back and sent in one transaction at the end, guarded
+by what it has read; on a conflict it runs again. So it must have no effects but through the handle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import wraps
+from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar
+
+from kvorum.client import api, values
+from kvorum.client.core import Core
+from kvorum.client.exceptions import Compacted
+from kvorum.client.operations import Condition, Delete, Key, Put
+from kvorum.client.values import KeyValue, Text, to_bytes
+from kvorum.pb import rpc_pb2 as rpc
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+Level = Literal["snapshot", "serializable", "repeatable", "committed"]
+"""What a transaction may count on, from the strictest down:
+
+- snapshot: all reads are of one revision, and nothing it read or wrote has changed since;
+- serializable: the same, but keys that it only writes may have changed;
+- repeatable: what it read still holds at the end, but may never have held all at once;
+- committed: each value read was there once; a change in between is overwritten."""
+
+PAUSE_MAX_S: Final = 0.1
+"""Before a function runs again that has met a conflict several times."""
+
+
+class AsyncAttempt:
+    """One run of the function: what it reads and writes with."""
+
+    def __init__(self, core: Core, level: Level, known: dict[bytes, KeyValue | None], revision: int) -> None:
+        self._core = core
+        self._level = level
+        self._known = known
+        """What the store has, as far as it was read: by the last attempt, at `revision`."""
+        self._read: dict[bytes, KeyValue | None] = {}
+        self._writes: dict[bytes, Put | Delete] = {}
+        self._revision = revision
+
+    async def get(self, key: Text) -> bytes | None:
+        """The value of a key, with the writes of this run; None if it does not exist."""
+        name = to_bytes(key)
+        written = self._writes.get(name)
+        if written is not None:
+            return to_bytes(written.value) if isinstance(written, Put) else None
+        found = await self.item(name)
+        return found.value if found is not None else None
+
+    async def text(self, key: Text) -> str | None:
+        """The value as text (UTF-8)."""
+        value = await self.get(key)
+        return value.decode() if value is not None else None
+
+    async def item(self, key: Text) -> KeyValue | None:
+        """A key as the store has it, without the writes of this run."""
+        name = to_bytes(key)
+        if name not in self._read:
+            if name in self._known:
+                self._read[name] = self._known[name]
+            else:
+                self._read[name] = await self._fetch(name)
+        return self._read[name]
+
+    def put(self, key: Text, value: Text, *, lease: int = 0) -> None:
+        """Write a key at the end."""
+        self._writes[to_bytes(key)] = Put(key, value, lease)
+
+    def delete(self, key: Text) -> None:
+        """Delete a key at the end."""
+        self._writes[to_bytes(key)] = Delete(key)
+
+    async def _fetch(self, key: bytes) -> KeyValue | None:
+        strict = self._level in ("snapshot", "serializable")
+        request = rpc.RangeRequest(key=key, revision=self._revision if strict else 0, serializable=not strict)
+        reply = await self._core.ask(api.RANGE, request)
+        if strict and not self._revision:
+            self._revision = reply.header.revision
+        return values.key_value(reply.kvs[0]) if reply.kvs else None
+
+    def _conditions(self) -> list[Condition]:
+        """What must hold for the writes to be done."""
+        if self._level == "committed":
+            return []
+        conditions = [
+            Key(key).mod_revision == (found.mod_revision if found is not None else 0)
+            for key, found in self._read.items()
+        ]
+        if self._level == "snapshot" and self._revision:
+            conditions += [Key(key).mod_revision < self._revision + 1 for key in self._writes if key not in self._read]
+        return conditions
+
+    async def commit(self) -> tuple[dict[bytes, KeyValue | None], int] | None:
+        """None when it is done; else what the keys that it read are now, and the revision of that."""
+        conditions = self._conditions()
+        if not self._writes and (not conditions or self._level in ("snapshot", "serializable")):
+            return None  # all it read was of one revision
+        again = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in self._read]
+        request = rpc.TxnRequest(
+            compare=[condition.to_message() for condition in conditions],
+            success=[operation.to_message() for operation in self._writes.values()],
+            failure=again,
+        )
+        reply = await self._core.ask(api.TXN, request)
+        if reply.succeeded:
+            return None
+        found: dict[bytes, KeyValue | None] = {}
+        for key, part in zip(self._read, reply.responses, strict=True):
+            kvs = part.response_range.kvs
+            found[key] = values.key_value(kvs[0]) if kvs else None
+        return found, reply.header.revision
+
+
+class Attempts:
+    """The runs of one transaction, each of which knows what the one before has found."""
+
+    def __init__(self, core: Core, level: Level) -> None:
+        self._core = core
+        self._level = level
+        self._known: dict[bytes, KeyValue | None] = {}
+        self._revision = 0
+        self._pause_s = 0.0
+
+    def next(self) -> AsyncAttempt:
+        """The handle for another run."""
+        return AsyncAttempt(self._core, self._level, self._known, self._revision)
+
+    async def commit(self, handle: AsyncAttempt) -> bool:
+        """Whether its writes are done; else the function is to run again."""
+        conflict = await handle.commit()
+        if conflict is None:
+            return True
+        self._known, self._revision = conflict
+        if self._pause_s:
+            await asyncio.sleep(self._pause_s * random.random())
+        self._pause_s = min(max(2 * self._pause_s, 0.001), PAUSE_MAX_S)
+        return False
+
+    def forget(self) -> None:
+        """The revision that it reads at was compacted: the next run reads everything anew."""
+        self._known, self._revision = {}, 0
+
+
+def atomic(
+    core: Core, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], level: Level
+) -> Callable[P, Coroutine[Any, Any, T]]:
+    """The function as one that does all or nothing."""
+
+    @wraps(function)
+    async def run(*args: P.args, **kwargs: P.kwargs) -> T:
+        attempts = Attempts(core, level)
+        while True:
+            handle = attempts.next()
+            try:
+                result = await function(handle, *args, **kwargs)
+                if await attempts.commit(handle):
+                    return result
+            except Compacted:
+                attempts.forget()
+
+    return run

@@ -1,0 +1,145 @@
+"""Asks each endpoint now and then whether it serves, so that nobody's call has to find out.
+
+A probe is a linearizable read of one key: only a member that has a leader and keeps up can answer it in time.
+
+Notices that the endpoint in use has fallen silent, though its connection stands: a stopped process, a cut wire.
+
+Nobody is asked while answers come. When calls are under way and none has been answered for a while, every endpoint gets
+one small read; if the one in use does not answer that in time, and another does, calls and streams go there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from kvorum import errors
+from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.upstream import Upstream
+from kvorum.errors import Code
+from kvorum.methods import RANGE
+from kvorum.pb.rpc_pb2 import RangeRequest
+
+INTERVAL_S: Final = 2.0
+TIMEOUT_S: Final = 4.0
+
+REQUEST: Final = RangeRequest(key=b"health", limit=1, keys_only=True).SerializeToString()
+
+_SILENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
+
+
+def serves(code: int, text: str) -> bool:
+    """Whether an answer shows a member that serves: one that refuses us (auth) does, a learner does not. One whose
+    leader has changed while it was asked has a leader again."""
+    if text == errors.LEADER_CHANGED.message:
+        return True
+    return code not in _SILENT and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
+
+
+class Probes:
+    """Probes all endpoints of an upstream while it has more than one: with one there is nothing to choose."""
+
+    def __init__(self, upstream: Upstream) -> None:
+        self._upstream = upstream
+        self._loop = asyncio.get_running_loop()
+        self._asked: set[Endpoint] = set()
+        self._timer: asyncio.TimerHandle | None = self._loop.call_later(INTERVAL_S, self._round)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _round(self) -> None:
+        self._timer = self._loop.call_later(INTERVAL_S, self._round)
+        upstream = self._upstream
+        endpoints = upstream.endpoints.all
+        if len(endpoints) < 2:
+            return
+        for endpoint in endpoints:
+            if endpoint not in self._asked:
+                self._asked.add(endpoint)
+                upstream.channel(endpoint).call(RANGE, REQUEST, partial(self._answered, endpoint), None, TIMEOUT_S)
+
+    def _answered(self, endpoint: Endpoint, code: int, text: str, message: bytes) -> None:
+        self._asked.discard(endpoint)
+        if self._timer is not None:
+            self._upstream.on_probe(endpoint, serves(code, text))
+
+
+SILENCE_S: Final = 1.0
+"""Calls under way and no answer for so long: time to ask."""
+
+LOOK_S: Final = SILENCE_S / 4
+"""So often, while calls are under way."""
+
+ANSWER_S: Final = 1.0
+"""What a member has to answer a small read."""
+
+
+class Silence:
+    """Watches over one upstream while something is under way: `with silence` around each call."""
+
+    def __init__(self, upstream: Upstream) -> None:
+        self._upstream = upstream
+        self._loop = asyncio.get_running_loop()
+        self.under_way = 0
+        self.answered = True
+        """Whether a call has ended since the last look, or none was under way then."""
+        self._answered_at = 0.0
+        self.timer: asyncio.TimerHandle | None = None
+        """Of the next look."""
+        self._asked: set[Endpoint] = set()
+        self._serving: dict[Endpoint, bool] = {}
+        self._closed = False
+
+    def __enter__(self) -> None:
+        """A call has begun that is to be answered soon. `Core.ask` has these lines too."""
+        self.under_way += 1
+        if self.timer is None:
+            self.look_soon()
+
+    def __exit__(self, *error: object) -> None:
+        self.under_way -= 1
+        self.answered = True
+
+    def look_soon(self) -> None:
+        """There is something under way."""
+        if not self._closed:
+            self.timer = self._loop.call_later(LOOK_S, self._look)
+
+    def close(self) -> None:
+        self._closed = True
+        if self.timer is not None:
+            self.timer.cancel()
+
+    def _look(self) -> None:
+        self.timer = None
+        if self._closed:
+            return
+        if not self.under_way:
+            self.answered = True
+            return
+        now = self._loop.time()
+        if self.answered:
+            self.answered = False
+            self._answered_at = now
+        if now >= self._answered_at + SILENCE_S and not self._asked and len(self._upstream.endpoints.all) > 1:
+            self._ask()
+        self.look_soon()
+
+    def _ask(self) -> None:
+        self._serving = {}
+        self._asked = set(self._upstream.endpoints.all)
+        for endpoint in self._upstream.endpoints.all:
+            self._upstream.channel(endpoint).call(RANGE, REQUEST, partial(self._told, endpoint), None, ANSWER_S)
+
+    def _told(self, endpoint: Endpoint, code: int, text: str, _message: bytes) -> None:
+        self._asked.discard(endpoint)
+        self._serving[endpoint] = serves(code, text)
+        if self._asked or self._closed:
+            return
+        # The silent ones first: only then does one that serves take the place of the one in use.
+        for one, serving in sorted(self._serving.items(), key=lambda item: item[1]):
+            self._upstream.on_probe(one, serving)

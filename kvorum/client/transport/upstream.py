@@ -1,0 +1,407 @@
+"""Calls to the members of the cluster, through the endpoint in use; the one way out of a process.
+
+A call that surely never left is sent again at the next endpoint, and so is a read, which may be answered twice;
+what else was under way when an endpoint was lost ends with UNAVAILABLE, since only its caller knows whether it may be
+done twice (PX28).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Generator, Sequence
+from contextvars import Context
+from typing import Final, NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health
+from kvorum.client.transport.replies import unreadable
+from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
+from kvorum.methods import REPEATABLE as REPEATABLE
+from kvorum.wire import grpc
+from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryClientCall, UnaryDone
+from kvorum.wire.client import Channel, GivenMetadata
+from kvorum.wire.limits import ClientLimits
+from kvorum.wire.log import Log
+
+PATIENCE_S: Final = 7.0
+"""How long a call without an answer is tried again: as long as a member waits for its cluster (P12)."""
+
+SAY_AGAIN_S: Final = 10.0
+"""Between two lines that say of one endpoint, with the same reason, that it cannot be reached."""
+
+RETIRE_S: Final = 5.0
+"""How long calls may go on at an endpoint that has left the cluster."""
+
+
+class Dialing(NamedTuple):
+    """How connections to members are made."""
+
+    limits: ClientLimits
+    tls: ssl.SSLContext | None = None
+    """For endpoints whose URL does not say http."""
+    tls_by_scheme: ssl.SSLContext | None = None
+    """For https endpoints, where `tls` is None."""
+    server_name: str | None = None
+
+
+class Ticket(UnaryClientCall):
+    """A unary call under way."""
+
+    __slots__ = ("answers", "channel", "give_up_at", "pinned", "upstream")
+
+    channel: Channel
+    upstream: Upstream
+    give_up_at: float
+    answers: int
+    pinned: bool
+    """Whether it is meant for one endpoint alone."""
+
+    def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
+        if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.try_voter(self):
+            return
+        if code != Code.UNAVAILABLE or self.done is None or not self.upstream.try_again(self):
+            super().finish(code, text, trailers)
+
+
+class Awaited(Ticket):
+    """A unary call that a coroutine waits for: `await ticket` returns when it has ended, and `code` and `text` say how.
+
+    To tasks it is a future. One of asyncio's own would have the loop take another turn between the answer and the
+    task's next step, and make two more objects: a fifth of what a call costs, and a third of the time that a lone one
+    takes.
+    """
+
+    __slots__ = ("_asyncio_future_blocking", "_cancelled", "_context", "_wake", "code", "text")
+
+    code: int
+    text: str
+    _wake: Callable[[Awaited], object]
+    _context: Context
+    _cancelled: bool
+
+    @property
+    def sent(self) -> bool:
+        """Whether a server may have acted on it."""
+        return self.connection is not None
+
+    @property
+    def answer(self) -> bytes:
+        """The message, if the code is OK."""
+        return self.reply or b""
+
+    def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
+        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.try_again(self)):
+            return
+        self.done = None
+        if not code and self.reply is None:
+            code, text = Code.INTERNAL, NO_MESSAGE_TEXT
+        self.code = code
+        self.text = text
+        connection = self.connection
+        if connection is not None and connection.ended is not None:
+            connection.ended.append(self)
+        else:
+            self.upstream.loop.call_soon(self.go_on)
+
+    def go_on(self) -> None:
+        """Have the task take its next step. Not within another task."""
+        self._context.run(self._wake, self)
+
+    # What tasks do with a future.
+
+    def __await__(self) -> Generator[Awaited, None, None]:
+        self._asyncio_future_blocking = True
+        self._cancelled = False
+        return iter((self,))  # type: ignore[return-value]  # as good here as a generator, and faster
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        return self.upstream.loop
+
+    def add_done_callback(self, wake: Callable[[Awaited], object], *, context: Context) -> None:
+        self._wake = wake
+        self._context = context
+
+    def result(self) -> None:
+        if self._cancelled:
+            raise asyncio.CancelledError
+
+    def cancel(self, msg: object = None) -> bool:
+        """The task that waits was cancelled: end the call."""
+        if self.done is None:
+            return False
+        self._cancelled = True
+        self.channel.cancel(self)
+        return True
+
+
+class UpstreamStream(ClientStream):
+    """A stream to a member. A message that its handler cannot read ends it: what follows could not be trusted."""
+
+    __slots__ = ()
+
+    def on_message(self, message: bytes) -> None:
+        handler = self.handler
+        if handler is not None:
+            try:
+                handler.on_message(message)
+            except DecodeError as error:
+                if self.connection is not None:
+                    self.connection.abandon(self, *unreadable(error))
+
+
+class Upstream:
+    """Calls to the cluster. Metadata is given as `encode` makes it."""
+
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        dialing: Dialing,
+        logger: Log,
+    ) -> None:
+        self.endpoints = endpoints
+        self._dialing = dialing
+        self._logger = logger
+        self.loop = asyncio.get_running_loop()
+        self.now: Callable[[], float] = self.loop.time
+        """The clock of deadlines."""
+        self._channels: dict[Endpoint, Channel] = {}
+        self._endpoint_of: dict[Channel, Endpoint] = {}
+        self._listeners: list[Callable[[], None]] = []
+        self._retiring: dict[Channel, asyncio.TimerHandle] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+        self._said: dict[Endpoint, tuple[str, float]] = {}
+        """Why endpoints could not be reached, and when that was logged."""
+        self._closed = False
+        self.changes = 0
+        """How often another endpoint has come into use."""
+        self._channel = self.channel(endpoints.current)
+
+    @property
+    def connected(self) -> bool:
+        """Whether calls can leave at once."""
+        return self._channel.connected
+
+    @property
+    def serving(self) -> bool:
+        """Whether nothing speaks against the endpoint in use. One that was lost and is connected again is as good as
+        new: where there is no other, it is not probed."""
+        return self.endpoints.serving or (
+            self.connected and self.endpoints.health(self.endpoints.current) is Health.DOWN
+        )
+
+    def call(
+        self,
+        path: str,
+        message: bytes,
+        done: UnaryDone,
+        metadata: Fields | None = None,
+        timeout_s: float | None = None,
+        endpoint: Endpoint | None = None,
+    ) -> Ticket:
+        """A unary call; `done` gets (code, text, message), never within this call. With an endpoint it goes only
+        there."""
+        now = self.loop.time()
+        ticket = Ticket(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
+        self._launch(ticket, endpoint, now)
+        return ticket
+
+    def ask(
+        self,
+        path: str,
+        message: bytes,
+        metadata: Fields,
+        now: float,
+        deadline_at: float | None,
+        endpoint: Endpoint | None = None,
+    ) -> Awaited:
+        """The same for a coroutine, which must await it at once. Times are the loop's."""
+        ticket = Awaited(path, metadata, deadline_at, message, _untold)
+        self._launch(ticket, endpoint, now)
+        return ticket
+
+    def open(
+        self,
+        path: str,
+        handler: CallHandler,
+        metadata: Fields | None = None,
+        timeout_s: float | None = None,
+    ) -> ClientStream:
+        """A stream to the endpoint in use. When that is lost the handler gets UNAVAILABLE, and opens it again."""
+        now = self.loop.time()
+        stream = UpstreamStream(path, metadata or (), None if timeout_s is None else now + timeout_s, handler)
+        self._channel.launch(stream, now)
+        return stream
+
+    def flush(self) -> None:
+        """Write what calls have produced. Optional: it happens in the next turn of the loop anyway."""
+        self._channel.flush()
+
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """`listener` is called whenever another endpoint has come into use."""
+        self._listeners.append(listener)
+
+    async def close(self) -> None:
+        """End all calls with CANCELLED, and all connections."""
+        self._closed = True
+        for timer in self._retiring.values():
+            timer.cancel()
+        for channel in [*self._channels.values(), *self._retiring]:
+            self._close_channel(channel)
+        self._retiring.clear()
+        self._channels.clear()
+        if self._closing:
+            await asyncio.wait(self._closing)
+
+    # For those who know more of the endpoints.
+
+    def channel(self, endpoint: Endpoint) -> Channel:
+        """The channel to an endpoint; made when first asked for."""
+        channel = self._channels.get(endpoint)
+        if channel is None:
+            dialing = self._dialing
+            tls = dialing.tls
+            if endpoint.secure is False:
+                tls = None
+            elif endpoint.secure and tls is None:
+                tls = dialing.tls_by_scheme
+            channel = Channel(
+                endpoint.address,
+                tls=tls,
+                server_name=dialing.server_name,
+                limits=dialing.limits,
+                on_lost=self._on_lost,
+            )
+            self._channels[endpoint] = channel
+            self._endpoint_of[channel] = endpoint
+        return channel
+
+    def on_probe(self, endpoint: Endpoint, ok: bool) -> None:
+        """A probe of an endpoint has ended."""
+        if self._closed:
+            return
+        before = self.endpoints.current
+        if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_sick(endpoint):
+            self._moved()
+            # What is under way there would wait for long, and its streams would stand still: all begin again here.
+            self.channel(before).drop("it does not serve any more")
+
+    def avoid(self, endpoint: Endpoint) -> None:
+        """It has shown that it does not serve: calls go elsewhere if there is another. What is under way there may go
+        on."""
+        if not self._closed and self.endpoints.on_down(endpoint):
+            self._moved()
+
+    def trouble(self, endpoint: Endpoint) -> str:
+        """Why it could not be reached when that was last tried, or nothing."""
+        return self._said.get(endpoint, ("", 0.0))[0]
+
+    def endpoint_of(self, channel: Channel) -> Endpoint | None:
+        """Where a channel leads; None for one that has been closed."""
+        return self._endpoint_of.get(channel)
+
+    def replace(self, endpoints: Sequence[Endpoint]) -> None:
+        """The cluster has these endpoints now. Calls under way at others may end there for a while; then they, and the
+        streams, end with UNAVAILABLE, and begin again elsewhere."""
+        if self._closed:
+            return
+        if self.endpoints.replace(endpoints):
+            self._moved()
+        known = set(self.endpoints.all)
+        for endpoint in [one for one in self._channels if one not in known]:
+            channel = self._channels.pop(endpoint)
+            self._said.pop(endpoint, None)
+            self._retiring[channel] = self.loop.call_later(RETIRE_S, self._retired, channel)
+
+    # Within.
+
+    def _launch(self, ticket: Ticket, endpoint: Endpoint | None, now: float) -> None:
+        ticket.upstream = self
+        ticket.give_up_at = 0.0
+        ticket.answers = 0
+        ticket.pinned = endpoint is not None
+        ticket.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
+        channel.launch(ticket, now)
+
+    def try_again(self, ticket: Ticket) -> bool:
+        """A call ended with UNAVAILABLE: whether it has been sent again."""
+        if self._closed or ticket.pinned:
+            return False
+        if ticket.head is not None:
+            # The member itself said so: another may know better, and each is asked once.
+            ticket.answers += 1
+            if ticket.path not in REPEATABLE or ticket.answers >= len(self.endpoints.all):
+                return False
+            endpoint = self._endpoint_of.get(ticket.channel)
+            others = [one for one in self.endpoints.all if one != endpoint]
+            channel = self.channel(others[(ticket.answers - 1) % len(others)])
+        elif ticket.connection is not None and ticket.path not in REPEATABLE:
+            return False  # it may have been acted on
+        else:
+            channel = self._channel
+        now = self.loop.time()
+        if not ticket.give_up_at:
+            ticket.give_up_at = now + PATIENCE_S
+        if now >= ticket.give_up_at:
+            return False  # a call whose own deadline has passed goes on, and ends by that at once
+        ticket.restart()
+        ticket.channel = channel
+        channel.launch(ticket, now)
+        return True
+
+    def try_voter(self, ticket: Ticket) -> bool:
+        """A learner has rejected a call, without executing it: whether it has been sent to another endpoint."""
+        endpoint = self._endpoint_of.get(ticket.channel)
+        ticket.answers += 1
+        if self._closed or ticket.pinned or endpoint is None or ticket.answers >= len(self.endpoints.all):
+            return False
+        self.avoid(endpoint)
+        ticket.restart()
+        ticket.channel = self._channel
+        self._channel.launch(ticket, self.loop.time())
+        return True
+
+    def _on_lost(self, channel: Channel, reason: str) -> None:
+        endpoint = self._endpoint_of.get(channel)
+        if endpoint is None or self._closed:
+            return
+        if endpoint in self._channels:
+            self._say(endpoint, reason)
+        if self.endpoints.on_down(endpoint):
+            self._moved()
+
+    def _say(self, endpoint: Endpoint, reason: str) -> None:
+        now = self.loop.time()
+        said = self._said.get(endpoint)
+        if said is None or said[0] != reason or now >= said[1] + SAY_AGAIN_S:
+            self._said[endpoint] = (reason, now)
+            self._logger.warn("an endpoint cannot be reached", endpoint=endpoint.address, error=reason)
+
+    def _moved(self) -> None:
+        endpoint = self.endpoints.current
+        self._channel = self.channel(endpoint)
+        self.changes += 1
+        self._logger.info("endpoint in use changed", endpoint=endpoint.address)
+        for listener in self._listeners:
+            self.loop.call_soon(listener)
+
+    def _retired(self, channel: Channel) -> None:
+        del self._retiring[channel]
+        channel.drop("it has left the cluster")
+        self._close_channel(channel)
+
+    def _close_channel(self, channel: Channel) -> None:
+        del self._endpoint_of[channel]
+        task = self.loop.create_task(channel.close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+
+def encode(metadata: GivenMetadata | None) -> Fields:
+    """Metadata as it travels: encode it once for many calls. Raises ValueError for what HTTP/2 cannot carry."""
+    return tuple(grpc.encode_metadata(metadata)) if metadata else ()
+
+
+def _untold(_code: int, _text: str, _message: bytes) -> None:
+    """Who waits for a call looks at it."""

@@ -1,0 +1,123 @@
+"""Watches that a blocking client reads on connections of their own: what may go wrong in a thread that waits."""
+
+import signal
+import threading
+
+import pytest
+
+from kvorum import Client, Closed, Timeout
+from kvorum.client.blocking import watch_connection
+from kvorum.pb.rpc_pb2 import WatchCreateRequest
+
+
+class Interrupted(Exception):
+    """Raised by a signal's handler."""
+
+
+def test_they_start_no_event_loop(db):
+    threads = set(threading.enumerate())
+    with db.watch("a") as changes:
+        at = db.put("a", "x").revision
+        assert next(changes).revision == at
+        assert set(threading.enumerate()) <= threads
+
+
+def test_nothing_in_time(db):
+    with db.watch("a") as changes:
+        for wait_s in (0.0, 0.05):
+            with pytest.raises(Timeout):
+                changes.next(wait_s)
+        at = db.put("a", "x").revision
+        assert changes.next(15).revision == at
+
+
+def test_what_has_come_is_told_though_no_time_is_left(db):
+    with db.watch("a") as changes:
+        written = [db.put("a", "x").revision for _ in range(3)]
+        found = [changes.next(15).revision]
+        while len(found) < 3:
+            try:
+                found.append(changes.next(0).revision)
+            except Timeout:
+                continue
+        assert found == written
+
+
+def test_more_than_have_room(db, monkeypatch):
+    monkeypatch.setattr(watch_connection, "MOST", 2)
+    start = db.put("a", "0").revision
+    watches = [db.watch("a", after=start) for _ in range(4)]
+    revision = db.put("a", "x").revision
+    for watch in watches:
+        assert next(watch).revision == revision
+        watch.close()
+    with db.watch("a", after=revision - 1) as again:
+        assert type(again._runner) is watch_connection.LineStreams
+        assert next(again).revision == revision
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # where it struck before that could begin
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # while garbage was collected
+def test_a_signal_that_interrupts_the_wait(db):
+    """Its handler raises an exception. No change is lost by it, and none comes twice, wherever it strikes."""
+
+    def strike(*_):
+        raise Interrupted
+
+    before = signal.signal(signal.SIGALRM, strike)
+    start = db.put("a", "0").revision
+    written = []
+    writer = threading.Thread(target=lambda: written.extend(db.put("a", "x").revision for _ in range(300)))
+    found = []
+    strikes = 0
+    try:
+        with db.watch("a", after=start) as changes:
+            writer.start()
+            while len(found) < 300:
+                try:
+                    signal.setitimer(signal.ITIMER_REAL, 0.00005 * 1.3**strikes)  # in the end there is time enough
+                    found.append(changes.next(15).revision)
+                    signal.setitimer(signal.ITIMER_REAL, 0)
+                except Interrupted:
+                    strikes += 1
+                    if changes.revision > max(found, default=start):  # it was handed out, and struck from our hands
+                        found.append(changes.revision)
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
+        writer.join()
+    assert strikes
+    assert found == written
+
+
+def test_a_handler_that_closes_what_it_interrupts(db):
+    with db.watch("a") as changes:
+        before = signal.signal(signal.SIGALRM, lambda *_: changes.close())
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.05)
+            assert list(changes) == []
+        finally:
+            signal.signal(signal.SIGALRM, before)
+
+
+def test_closing_the_client_ends_them(server):
+    client = Client(server.address)
+    watch = client.watch("a")
+    seen = []
+    with watch:
+        reader = threading.Thread(target=lambda: seen.extend(watch))
+        reader.start()
+        client.close()
+        reader.join(15)
+        assert not reader.is_alive()
+    with pytest.raises(Closed):
+        client.watch("a").next()
+
+
+def test_a_lost_connection_is_made_again(db):
+    with db.watch_replies(WatchCreateRequest(key=b"a")) as replies:
+        written = []
+        for _ in range(3):
+            db._lines.leave(replies._inner._call.address)
+            written.append(db.put("a", "x").revision)
+            assert replies.next().events[0].kv.mod_revision == written[-1]

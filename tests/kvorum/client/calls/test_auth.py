@@ -1,0 +1,97 @@
+"""Users and roles, and logins that the caller never sees."""
+
+import asyncio
+import time
+
+import pytest
+
+from kvorum import AsyncClient, Client, LoginFailed, PermissionDenied, Refused
+from kvorum.client.values import Permission
+from loadtest.launcher import Kind
+from tests.kvorum.client.recipes.test_locks import until
+from tests.servers import start
+
+
+@pytest.fixture(scope="module", params=list(Kind), ids=lambda kind: kind.value)
+def guarded(request):
+    """A server with users, whose tokens live for two seconds after their last use."""
+    with start(request.param, {"auth-token-ttl": "2"}) as server:
+        with Client(server.address, timeout=15) as db:
+            assert not db.auth_enabled()
+            with pytest.raises(Refused):
+                db.enable_auth()
+            db.add_user("root", "top")
+            db.add_role("root")
+            db.grant_role("root", "root")
+            db.add_user("app", "secret")
+            db.add_role("apps")
+            db.allow("apps", "readwrite", prefix="app/")
+            db.grant_role("app", "apps")
+            db.enable_auth()
+        yield server
+
+
+@pytest.fixture
+def root(guarded):
+    with Client(guarded.address, user="root", password="top", timeout=15) as db:
+        yield db
+
+
+def test_users_and_roles(root):
+    assert root.auth_enabled()
+    assert set(root.users()) == {"root", "app"}
+    assert root.roles_of("app") == ("apps",)
+    assert set(root.roles()) == {"root", "apps"}
+    assert root.permissions("apps") == (Permission("readwrite", b"app/", b"app0"),)
+    root.allow("apps", "read", "shared")
+    assert Permission("read", b"shared", b"") in root.permissions("apps")
+    root.forbid("apps", "shared")
+    root.add_user("late")
+    root.grant_role("late", "apps")
+    root.revoke_role("late", "apps")
+    root.delete_user("late")
+    root.add_role("none")
+    root.delete_role("none")
+    assert len(root.permissions("apps")) == 1
+
+
+def test_what_a_user_may_not(guarded):
+    with Client(guarded.address, user="app", password="secret", timeout=15) as db:
+        db.put("app/a", "x")
+        with pytest.raises(PermissionDenied):
+            db.put("other", "x")
+        with pytest.raises(PermissionDenied), db.watch("other") as changes:
+            next(changes)
+    with Client(guarded.address, user="app", password="wrong") as db, pytest.raises(LoginFailed):
+        db.get("app/a")
+
+
+def test_forgotten_tokens_are_nobodys_business(guarded, root):
+    with Client(guarded.address, user="app", password="secret", timeout=15) as db:
+        with db.watch("app/a") as changes, db.lease(3) as lease:
+            db.put("app/a", "1")
+            assert next(changes).events[0].text == "1"
+            first = db._inner._core.token
+            for number in range(2, 4):
+                until(lambda: db.lease_info(lease).ttl)
+                time.sleep(2.5)  # the server forgets a token by its own clock
+                root.change_password("app", "secret")
+                db.put("app/a", str(number))
+                assert next(changes).events[0].text == str(number)
+            assert lease.alive
+        assert db._inner._core.token != first
+        root.change_password("app", "secret")
+        with db.watch("app/a") as changes:  # the first call with a token that is old
+            db.put("app/a", "4")
+            assert next(changes).events[0].text == "4"
+
+
+def test_many_callers_log_in_once(guarded):
+    async def scenario():
+        async with AsyncClient(guarded.address, user="app", password="secret", timeout=15) as db:
+            await asyncio.gather(*(db.get("app/a") for _ in range(50)))
+            token = db._core.token
+            await db.get("app/a")
+            assert db._core.token == token
+
+    asyncio.run(scenario())
