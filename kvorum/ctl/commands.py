@@ -50,7 +50,7 @@ _FROM_KEY: Final = switch("from-key", "All keys from KEY on.")
 GET: Final = Command(
     "get",
     "Read a key or a range of keys.",
-    "kvorum.ctl.keys:get",
+    "kvorum.ctl.subcommands.kv:get",
     "KEY [END]",
     (
         _PREFIX,
@@ -78,7 +78,7 @@ GET: Final = Command(
 PUT: Final = Command(
     "put",
     "Write a key.",
-    "kvorum.ctl.keys:put",
+    "kvorum.ctl.subcommands.kv:put",
     "KEY [VALUE]",
     (
         text("lease", "The lease, in hex, that the key ends with.", "0"),
@@ -92,7 +92,7 @@ PUT: Final = Command(
 DEL: Final = Command(
     "del",
     "Delete a key or a range of keys.",
-    "kvorum.ctl.keys:delete",
+    "kvorum.ctl.subcommands.kv:delete",
     "KEY [END]",
     (
         _PREFIX,
@@ -105,7 +105,7 @@ DEL: Final = Command(
 WATCH: Final = Command(
     "watch",
     "Follow what happens to a key or a range of keys.",
-    "kvorum.ctl.watch:watch",
+    "kvorum.ctl.subcommands.watch:watch",
     "[KEY [END]] [-- PROGRAM ARGUMENT…]",
     (
         switch("interactive", "Read commands from standard input.", short="i"),
@@ -143,12 +143,12 @@ _CONSISTENCY: Final = text(
     "consistency", "l: all that is acknowledged; s: what one member has.", "l", values=("l", "s")
 )
 _PEER_URLS: Final = text("peer-urls", "Where the other members reach it, comma separated.")
-_MEMBER: Final = "kvorum.ctl.members"
-_MAINTENANCE: Final = "kvorum.ctl.maintenance"
-_ENDPOINTS: Final = "kvorum.ctl.endpoints"
-_LEASES: Final = "kvorum.ctl.leases"
-_SAVE: Final = "kvorum.ctl.snapshots:save"
-_USERS: Final = "kvorum.ctl.users"
+_MEMBER: Final = "kvorum.ctl.subcommands.members"
+_MAINTENANCE: Final = "kvorum.ctl.subcommands.maintenance"
+_ENDPOINTS: Final = "kvorum.ctl.subcommands.endpoints"
+_LEASES: Final = "kvorum.ctl.subcommands.leases"
+_SAVE: Final = "kvorum.ctl.subcommands.snapshots:save"
+_USERS: Final = "kvorum.ctl.subcommands.auth"
 
 _RESTORE: Final = (
     *(text(name, "") for name in ("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token")),
@@ -175,7 +175,7 @@ ROOT: Final = Command(
         Command(
             "txn",
             "Carry out several requests at once, if conditions hold.",
-            "kvorum.ctl.txn:txn",
+            "kvorum.ctl.subcommands.txn:txn",
             "",
             (switch("interactive", "Say what is read next, as on a terminal.", short="i"),),
             more=(
@@ -187,7 +187,7 @@ ROOT: Final = Command(
         Command(
             "compaction",
             "Forget the history before a revision.",
-            "kvorum.ctl.keys:compaction",
+            "kvorum.ctl.subcommands.kv:compaction",
             "REVISION",
             (switch("physical", "Wait until it is removed from the disk, too."),),
         ),
@@ -315,14 +315,14 @@ ROOT: Final = Command(
             "Copies of a member's whole database.",
             Command("save", "Save one into a file, which `kvorumutl snapshot restore` takes.", _SAVE, "FILE"),
             *(
-                Command(name, "Of kvorumutl.", "kvorum.ctl.snapshots:moved", "FILE", _RESTORE, hidden=True)
+                Command(name, "Of kvorumutl.", "kvorum.ctl.subcommands.snapshots:moved", "FILE", _RESTORE, hidden=True)
                 for name in ("status", "restore")
             ),
         ),
         Command(
             "lock",
             "Hold a lock until a signal comes, or while a program runs.",
-            "kvorum.ctl.locks:lock",
+            "kvorum.ctl.subcommands.locks:lock",
             "NAME [-- PROGRAM ARGUMENT…]",
             (
                 number("ttl", "Seconds after which others get it when this ends without a word.", 10),
@@ -334,7 +334,7 @@ ROOT: Final = Command(
         Command(
             "elect",
             "Stand for election and lead until a signal comes, or tell who leads.",
-            "kvorum.ctl.locks:elect",
+            "kvorum.ctl.subcommands.locks:elect",
             "NAME [PROPOSAL]",
             (switch("listen", "Only tell each leader.", short="l"),),
             formats=_KEYS,
@@ -355,7 +355,7 @@ ROOT: Final = Command(
         Command(
             "make-mirror",
             "Make another cluster's keys the same as here, and keep them so.",
-            "kvorum.ctl.mirror:make",
+            "kvorum.ctl.subcommands.mirror:make",
             "DESTINATION",
             (
                 text("prefix", "Only keys that begin so."),
@@ -383,7 +383,7 @@ ROOT: Final = Command(
                 Command(
                     name,
                     help,
-                    f"kvorum.ctl.check:{name}",
+                    f"kvorum.ctl.subcommands.check:{name}",
                     flags=(
                         text("load", "s, m, l or xl.", "s", values=("s", "m", "l", "xl")),
                         text("prefix", "What the written keys begin with; there must be none before.", prefix),
@@ -418,7 +418,7 @@ ROOT: Final = Command(
         Command(
             "top",
             "Show what all members do just now.",
-            "kvorum.ctl.top:top",
+            "kvorum.ctl.subcommands.top:top",
             "",
             (
                 Flag("interval", DURATION, 2 * _S, "Between two looks."),
@@ -430,7 +430,7 @@ ROOT: Final = Command(
         Command(
             "tree",
             "Draw the keys as folders, with how many there are.",
-            "kvorum.ctl.tree:tree",
+            "kvorum.ctl.subcommands.tree:tree",
             "[PREFIX]",
             (
                 number("depth", "Levels to draw.", 2),

@@ -12,8 +12,8 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED
 from kvorum.cli.go_json import Members, dumps
 from kvorum.cli.terminal import has_colours
 from kvorum.ctl.commands import ALL_FORMATS, GLOBAL
-from kvorum.ctl.key_output import Style, fields_header
 from kvorum.ctl.settings import EXIT_NO_LOGIN, TIME_OUT, Tls, User, apply_environment, say_settings, tls_of, user_of
+from kvorum.ctl.text.printers import Style, fields_header
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message

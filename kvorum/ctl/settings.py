@@ -95,7 +95,7 @@ def user_from(text: str, password: str, prompt: str) -> User | None:
         return User(text, password)
     name, colon, password = text.partition(":")
     if not colon:
-        from kvorum.ctl.passwords import ask
+        from kvorum.ctl.text.stdin import ask
 
         password = ask(prompt)
     return User(name, password) if password else None

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.cli.commands import Failed
-from kvorum.ctl import endpoints
+from kvorum.ctl.subcommands import endpoints
 from kvorum.pb.rpc_pb2 import AlarmResponse
 
 

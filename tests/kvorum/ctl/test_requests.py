@@ -5,9 +5,9 @@ import pytest
 from kvorum.cli.commands import Failed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import DEL, GET, PUT
-from kvorum.ctl.keys import delete_request, put_request, range_request
-from kvorum.ctl.txn import comparison, operation, read
-from kvorum.ctl.words import words
+from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request
+from kvorum.ctl.subcommands.txn import comparison, operation, read
+from kvorum.ctl.text.tokenizer import words
 from kvorum.pb.plain import whole
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from kvorum.ctl.txn import BLOCKS
+from kvorum.ctl.subcommands.txn import BLOCKS
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import OURS, run
 from tests.kvorum.ctl.terminals import read

@@ -9,7 +9,8 @@ from typing import Final
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Failed
 from kvorum.cli.flags import INT64_MAX, Given, read_int
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.key_output import (
+from kvorum.ctl.session import Session, failed, raw
+from kvorum.ctl.text.printers import (
     fields_delete,
     fields_put,
     fields_range,
@@ -17,7 +18,6 @@ from kvorum.ctl.key_output import (
     simple_put,
     simple_range,
 )
-from kvorum.ctl.session import Session, failed, raw
 from kvorum.pb.plain import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, whole
 from kvorum.ranges import FROM_KEY, end_of_prefix
 

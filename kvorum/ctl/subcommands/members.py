@@ -8,8 +8,8 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Faile
 from kvorum.cli.flags import UINT64_MAX, read_int
 from kvorum.cli.go_json import message
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.key_output import fields_header, truth
 from kvorum.ctl.session import Session
+from kvorum.ctl.text.printers import fields_header, truth
 from kvorum.pb.plain import Member, MemberListRequest, MemberListResponse
 from kvorum.urls import parse_url
 

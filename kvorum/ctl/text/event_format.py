@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.key_output import TYPES, Style
-from kvorum.ctl.words import unquoted
+from kvorum.ctl.text.printers import TYPES, Style
+from kvorum.ctl.text.tokenizer import unquoted
 
 if TYPE_CHECKING:
     from kvorum.pb.mvcc_pb2 import Event

@@ -19,8 +19,8 @@ def disarm(call: Call) -> None:
 
 
 def _alarms(call: Call, name: str, disarm: bool) -> None:
-    from kvorum.ctl.key_output import fields_header
     from kvorum.ctl.session import Session
+    from kvorum.ctl.text.printers import fields_header
     from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmResponse, AlarmType
 
     if call.given.arguments:
@@ -46,8 +46,8 @@ def _alarms(call: Call, name: str, disarm: bool) -> None:
 
 def defragment(call: Call) -> int:
     """Runs `defrag`."""
-    from kvorum.ctl.endpoints import targets
     from kvorum.ctl.session import LoginRefused, Session
+    from kvorum.ctl.subcommands.endpoints import targets
     from kvorum.durations import format_duration
     from kvorum.pb.rpc_pb2 import DefragmentRequest
 

@@ -12,10 +12,10 @@ from typing import Any, Final, NamedTuple
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.tables import size
 from kvorum.cli.terminal import columns, supports_escapes
-from kvorum.ctl.endpoints import confirm
 from kvorum.ctl.metrics import Sample, read_metrics, total
 from kvorum.ctl.session import Session
-from kvorum.ctl.stopping import Stopped, stoppable
+from kvorum.ctl.signals import Stopped, stoppable
+from kvorum.ctl.subcommands.endpoints import confirm
 from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest, StatusResponse
 
 HEADINGS: Final = (

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from kvorum.cli.commands import EXIT_FAILED, Call, Failed
 from kvorum.cli.quoting import quoted
 from kvorum.cli.tables import size
-from kvorum.ctl.key_output import fields_header, truth
 from kvorum.ctl.session import LoginRefused, Session
+from kvorum.ctl.text.printers import fields_header, truth
 from kvorum.durations import format_duration
 from kvorum.errors import PERMISSION_DENIED
 from kvorum.pb.plain import (

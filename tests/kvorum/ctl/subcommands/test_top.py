@@ -5,7 +5,7 @@ from typing import ClassVar
 
 from kvorum.cli.commands import Failed
 from kvorum.ctl.metrics import parse
-from kvorum.ctl.top import HEADINGS, Reading, _Members, row
+from kvorum.ctl.subcommands.top import HEADINGS, Reading, _Members, row
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from tests.kvorum.ctl.side_by_side import OURS, run

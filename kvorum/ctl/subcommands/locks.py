@@ -6,10 +6,10 @@ from typing import Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.client.exceptions import EtcdError, LockLost
-from kvorum.ctl.holding import Held, leaders
-from kvorum.ctl.key_output import fields_range, simple_range
 from kvorum.ctl.session import Session, failed, raw
-from kvorum.ctl.stopping import Stopped, stoppable
+from kvorum.ctl.signals import Stopped, stoppable
+from kvorum.ctl.subcommands.lock_session import Held, leaders
+from kvorum.ctl.text.printers import fields_range, simple_range
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
 TERM_TTL_S: Final = 60
@@ -43,7 +43,7 @@ def _hold(session: Session, held: Held, program: list[str], lost: str) -> int:
                     raise Failed("context canceled") from None
         code = 0
         if program:
-            from kvorum.ctl.lock_program import run
+            from kvorum.ctl.subcommands.lock_program import run
 
             code = run(program, held, session.given["terminate-on-loss"])
         held.release()

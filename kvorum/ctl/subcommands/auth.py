@@ -7,10 +7,9 @@ from typing import Any, Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.key_output import fields_header, truth
-from kvorum.ctl.passwords import ask
 from kvorum.ctl.session import Session, raw
-from kvorum.ctl.typed import line
+from kvorum.ctl.text.printers import fields_header, truth
+from kvorum.ctl.text.stdin import ask, line
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,

@@ -8,7 +8,7 @@ import pytest
 from kvorum.cli.commands import Failed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import WATCH
-from kvorum.ctl.watch import wanted
+from kvorum.ctl.subcommands.watch import wanted
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, plain, run

@@ -9,8 +9,8 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
 from kvorum.cli.flags import INT64_MAX, read_int
 from kvorum.cli.go_json import message
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.key_output import fields_header
 from kvorum.ctl.session import Session, failed
+from kvorum.ctl.text.printers import fields_header
 from kvorum.errors import LEASE_NOT_FOUND
 from kvorum.pb.plain import (
     LeaseGrantRequest,

@@ -22,9 +22,9 @@ from kvorum.cli.terminal import supports_escapes
 from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
-from kvorum.ctl.leases_carried import PAUSE_S, Leases, for_each, patiently
 from kvorum.ctl.session import Session, access, connect, failed, raw
 from kvorum.ctl.settings import Tls, user_from
+from kvorum.ctl.subcommands.mirror_leases import PAUSE_S, Leases, for_each, patiently
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 
 TXN_BYTES: Final = 1024 * 1024

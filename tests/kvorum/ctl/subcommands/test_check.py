@@ -7,11 +7,11 @@ import pytest
 
 from kvorum import Client
 from kvorum.cli.commands import Failed, call
-from kvorum.ctl import check
-from kvorum.ctl.check import Load, Times, load_of, verdict
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.metrics import parse, total
 from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands import check
+from kvorum.ctl.subcommands.check import Load, Times, load_of, verdict
 from loadtest.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, run

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvorum.cli.commands import EXIT_FAILED, reason
-from kvorum.ctl.holding import Held
+from kvorum.ctl.subcommands.lock_session import Held
 from kvorum.errors import ApiError
 
 WATCH_AFTER_S: Final = 0.1

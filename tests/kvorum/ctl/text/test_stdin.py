@@ -7,10 +7,9 @@ import pytest
 
 from kvorum.cli.commands import Failed, call, run
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.passwords import ask
-from kvorum.ctl.txn import read
-from kvorum.ctl.typed import line
-from kvorum.ctl.users import new_password
+from kvorum.ctl.subcommands.auth import new_password
+from kvorum.ctl.subcommands.txn import read
+from kvorum.ctl.text.stdin import ask, line
 
 TXN = b'ver("a") = "1"\n\nput a "2"\n\n\n'
 

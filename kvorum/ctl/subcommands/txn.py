@@ -9,13 +9,13 @@ from typing import Final
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed, UnknownCommand, find, flags_of
 from kvorum.cli.flags import INT64_MAX, BadFlag, HelpWanted, parse, read_int
-from kvorum.ctl import typed
 from kvorum.ctl.commands import DEL, GET, PUT
-from kvorum.ctl.key_output import fields_txn, simple_txn
-from kvorum.ctl.keys import delete_request, put_request, range_request, warn_of_range
 from kvorum.ctl.session import Session, raw
-from kvorum.ctl.typed import EXIT_BAD_INPUT
-from kvorum.ctl.words import unquoted, words
+from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request, warn_of_range
+from kvorum.ctl.text import stdin
+from kvorum.ctl.text.printers import fields_txn, simple_txn
+from kvorum.ctl.text.stdin import EXIT_BAD_INPUT
+from kvorum.ctl.text.tokenizer import unquoted, words
 from kvorum.pb.plain import whole
 from kvorum.pb.rpc_pb2 import Compare, RequestOp, TxnRequest, TxnResponse
 
@@ -146,5 +146,5 @@ def txn(call: Call) -> None:
             session.write(what + "\n")
             session.flush()
 
-    reply: TxnResponse = session.ask(read(iter(typed.line, ""), say))
+    reply: TxnResponse = session.ask(read(iter(stdin.line, ""), say))
     session.show(reply, lambda: simple_txn(reply, session.style), fields=lambda: fields_txn(reply, session.style))

@@ -1,6 +1,6 @@
 """`tree`: what it draws, from how few reads."""
 
-from kvorum.ctl.tree import drawn
+from kvorum.ctl.subcommands.tree import drawn
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.ranges import covers

@@ -11,14 +11,14 @@ from typing import Any, Final, NamedTuple
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, Call, Failed, reason, say
 from kvorum.cli.flags import BadFlag, Given, HelpWanted, parse
 from kvorum.cli.quoting import quoted
-from kvorum.ctl import typed
 from kvorum.ctl.commands import WATCH
-from kvorum.ctl.event_lines import Part, read_format
-from kvorum.ctl.event_lines import line as event_line
-from kvorum.ctl.key_output import TYPES, fields_events, simple_events
 from kvorum.ctl.session import Session, raw
-from kvorum.ctl.typed import EXIT_BAD_INPUT
-from kvorum.ctl.words import words
+from kvorum.ctl.text import stdin
+from kvorum.ctl.text.event_format import Part, read_format
+from kvorum.ctl.text.event_format import line as event_line
+from kvorum.ctl.text.printers import TYPES, fields_events, simple_events
+from kvorum.ctl.text.stdin import EXIT_BAD_INPUT
+from kvorum.ctl.text.tokenizer import words
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.ranges import FROM_KEY, end_of_prefix
 
@@ -183,7 +183,7 @@ class _Interactive:
         """Until the input ends, which is an error, or a watch does. The exit code."""
         session = self._session
         session.check_format()
-        for line in iter(typed.line, ""):
+        for line in iter(stdin.line, ""):
             text = line.removesuffix("\n")
             try:
                 said = words(text)

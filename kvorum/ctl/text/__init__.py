@@ -1,0 +1,1 @@
+"""Input parsing and output formatting for `kvorumctl`."""

@@ -1,0 +1,51 @@
+"""What is typed, or comes through a pipe: all who read lines do it here, so that none takes those of the next.
+
+Passwords from a terminal that does not show them, or from what standard input is instead.
+"""
+
+import sys
+from typing import Final
+
+from kvorum.cli.commands import Failed
+
+EXIT_BAD_INPUT: Final = 3
+
+_UTF_8: Final = b"\xef\xbb\xbf"
+_UTF_16: Final = (b"\xff\xfe", b"\xfe\xff")
+"""Marks that some editors and shells begin a text with."""
+
+
+def line() -> str:
+    """The next line of standard input with its end; empty when there is none. Raises Failed.
+
+    Bytes that are no UTF-8 become what `surrogateescape` makes of them.
+    """
+    read = sys.stdin.buffer.readline()
+    if read.startswith(_UTF_16):
+        raise Failed("standard input is UTF-16, as some programs on Windows write it: give it as UTF-8", EXIT_BAD_INPUT)
+    return read.removeprefix(_UTF_8).decode("utf-8", "surrogateescape")
+
+
+def ask(prompt: str) -> str:
+    """One line, without its end; empty at the end of the input."""
+    if not sys.stdin.isatty():
+        _say(prompt + "\n")  # so that what is printed next begins a line
+        return line().rstrip("\r\n")
+    import termios
+
+    descriptor = sys.stdin.fileno()
+    before = termios.tcgetattr(descriptor)
+    silent = [*before]
+    silent[3] &= ~termios.ECHO
+    try:
+        termios.tcsetattr(descriptor, termios.TCSAFLUSH, silent)  # drops what was typed so far, so it comes first
+        _say(prompt)
+        return line().rstrip("\r\n")
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+        _say("\n")
+
+
+def _say(text: str) -> None:
+    sys.stdout.write(text)
+    sys.stdout.flush()
