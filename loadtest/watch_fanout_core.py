@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, cast
 
-from kvorum.node.apply.feed import Feed
+from kvorum.node.apply.event_feed import Feed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.front.calls import Calls
 from kvorum.node.front.member import Limits, Member

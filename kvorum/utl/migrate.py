@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.progress_bar import Progress
 from kvorum.net.resolver import Resolve
-from kvorum.node.apply.backup_import import Import
-from kvorum.node.apply.log_import import LogImport
 from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.apply.snapshots.etcd_import import Import
+from kvorum.node.apply.snapshots.etcd_wal_import import LogImport
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.wal import EtcdLog

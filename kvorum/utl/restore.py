@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvorum.cli.progress_bar import Progress
 from kvorum.net.resolver import Resolve
-from kvorum.node.apply.backup_import import Import
+from kvorum.node.apply.snapshots.etcd_import import Import
 from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.telemetry.log import Logger

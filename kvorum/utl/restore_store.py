@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from kvorum.cli.progress_bar import Progress
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
-from kvorum.node.apply.backup_file import buckets
-from kvorum.node.apply.backup_import import Import
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
+from kvorum.node.apply.snapshots.etcd_export import buckets
+from kvorum.node.apply.snapshots.etcd_import import Import
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import read_identity

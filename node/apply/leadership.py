@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from math import inf
 
-from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply.machine.lessor import Lessor
 
 
 class Leadership:

@@ -13,32 +13,32 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.node import membership
-from kvorum.node.apply import alarms, lease
-from kvorum.node.apply.alarms import Alarms
-from kvorum.node.apply.auth import rows as auth_rows
-from kvorum.node.apply.auth.tokens import SimpleTokens
-from kvorum.node.apply.auth.users import Users
-from kvorum.node.apply.auto_compaction import of_settings
-from kvorum.node.apply.backups import Backups
-from kvorum.node.apply.checkpoint import Checkpoints
-from kvorum.node.apply.compactor import Compactor
-from kvorum.node.apply.feed import Feed
-from kvorum.node.apply.figures import ApplyFigures
-from kvorum.node.apply.host import Host, ProcessHost, Stopped
+from kvorum.node.apply.event_feed import Feed
+from kvorum.node.apply.host.host import Host, ProcessHost, Stopped
+from kvorum.node.apply.host.quota import is_disk_full, shortage
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.lease import Lessor
-from kvorum.node.apply.machine import Machine, Replies
+from kvorum.node.apply.machine import alarms, lessor
+from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.tokens import SimpleTokens
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.node.apply.machine.state_machine import Machine, Replies
+from kvorum.node.apply.maintenance.auto_compaction import of_settings
+from kvorum.node.apply.maintenance.compactor import Compactor
+from kvorum.node.apply.maintenance.internal_proposals import OwnRequests, split_replies
 from kvorum.node.apply.maintenance.reclaimer import Reclaimer
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
+from kvorum.node.apply.metrics import ApplyFigures
 from kvorum.node.apply.mvcc.errors import ReadFailed, damage_behind, describe, is_damage
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.own_requests import OwnRequests, split_replies
-from kvorum.node.apply.reads import Reads
-from kvorum.node.apply.space import is_disk_full, shortage
-from kvorum.node.apply.state import state_of
-from kvorum.node.apply.times import Times
+from kvorum.node.apply.reads.dispatch import Reads
+from kvorum.node.apply.snapshots.backups import Backups
+from kvorum.node.apply.snapshots.checkpoint import Checkpoints
+from kvorum.node.apply.status import state_of
+from kvorum.node.apply.timing import Times
 from kvorum.node.apply.writes.flusher import Flusher
 from kvorum.node.apply.writes.pipeline import AWAITING_WAL_SYNC, WritePipeline
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
@@ -122,9 +122,9 @@ class Apply:
         self._reclaimer = Reclaimer(store, host, logger)
         store.hashes_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self._lessor.restore(
-            database.table(lease.LEASE_TABLE),
-            database.table(lease.ATTACHED_TABLE),
-            database.table(lease.CHECKPOINT_TABLE),
+            database.table(lessor.LEASE_TABLE),
+            database.table(lessor.ATTACHED_TABLE),
+            database.table(lessor.CHECKPOINT_TABLE),
         )
         self._alarms = Alarms(database.table(alarms.TABLE))
         self._membership = Membership(database.table(membership.TABLE))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.apply.contents import read_apart
+from kvorum.node.apply.host.checkpoint_info import read_apart
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage

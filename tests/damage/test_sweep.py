@@ -17,7 +17,7 @@ import pytest
 
 from kvorum.cli.commands import Failed
 from kvorum.errors import ApiError, Code
-from kvorum.node.apply.backup_file import buckets
+from kvorum.node.apply.snapshots.etcd_export import buckets
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.urls import parse_urls
 from kvorum.utl.files import told

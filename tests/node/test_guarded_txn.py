@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.auth.guard import Guard
-from kvorum.node.apply.auth.permissions import Permission, Rights
+from kvorum.node.apply.machine.auth.guard import Guard
+from kvorum.node.apply.machine.auth.permissions import Permission, Rights
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import Op

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import tempfile
 
-from kvorum.node.apply.backup_file import FINISHED, SCHEDULED
+from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse

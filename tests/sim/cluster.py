@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 
-from kvorum.node.apply.lease import LEASE_TABLE
+from kvorum.node.apply.machine.lessor import LEASE_TABLE
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.rows import HISTORY, META, VERSIONS
 from kvorum.node.apply.mvcc.store import Store

@@ -8,15 +8,15 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Protocol
 
-from kvorum.node.apply.backup_file import write_store
-from kvorum.node.apply.contents import Contents
-from kvorum.node.apply.host import Job
-from kvorum.node.apply.installed import install, remove_outgoing
-from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply.host.checkpoint_info import Contents
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
+from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.membership import TABLE, Membership
 from tests.sim.clock import Scheduler
 from tests.sim.database import SimulatedDatabase

@@ -8,8 +8,11 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from kvorum.node.apply import auto_compaction, lease, long_reads, machine, read_index
+from kvorum.node.apply import read_index
+from kvorum.node.apply.machine import lessor, state_machine
+from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
+from kvorum.node.apply.reads import sliced
 from kvorum.node.apply.writes import flusher
 from kvorum.node.front import calls
 from kvorum.node.front.watch import deliveries as watch_deliveries
@@ -22,8 +25,8 @@ from kvorum.node.watch import process as watch_process
 _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
     (inbox, "DATAGRAM_BYTES", (150, 32 << 10)),
     (flusher, "FLUSH_REQUESTS", (5, 40, 10_000)),
-    (machine, "SLICE_BYTES", (150, 2_000, 24 << 10)),
-    (long_reads, "SLICE_ROWS", (2, 1000)),
+    (state_machine, "SLICE_BYTES", (150, 2_000, 24 << 10)),
+    (sliced, "SLICE_ROWS", (2, 1000)),
     (delivery, "SEND_BYTES", (500, 1 << 20)),
     (start, "MAX_MESSAGE_BYTES", (1_000, 1 << 20)),
     (start, "MAX_INFLIGHT_MESSAGES", (2, 256)),
@@ -44,7 +47,7 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
 """By module: a constant, and what it may be in a run."""
 
 _ALWAYS: tuple[tuple[Any, str, Any], ...] = (
-    (lease, "CHECKPOINT_S", 0.5),
+    (lessor, "CHECKPOINT_S", 0.5),
     (engine, "LARGE_BYTES", 20),
     (migration, "SLICE_BYTES", 200),
 )

@@ -8,12 +8,14 @@ from typing import Any
 
 import pytest
 
-from kvorum.node.apply import backups, read_index, reads
-from kvorum.node.apply.auth.users import Users
-from kvorum.node.apply.feed import Feed
-from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply import read_index
+from kvorum.node.apply.event_feed import Feed
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Database, Position
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.reads import dispatch
+from kvorum.node.apply.snapshots import backups
 from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
 from kvorum.node.raft.core import follower
@@ -61,7 +63,7 @@ def reads_without_a_read_index(patch: Patch) -> None:
         return None, data
 
     patch.setattr(read_index, "split", split)
-    patch.setattr(reads, "split", split)
+    patch.setattr(dispatch, "split", split)
 
 
 def forgets_its_vote(patch: Patch) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from kvorum.node.apply.host import Host, Job
+from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.mvcc.database import BlobUsage
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import is_database_error

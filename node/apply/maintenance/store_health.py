@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.node.apply.host import Host, Job
+from kvorum.node.apply.host.host import Host, Job
+from kvorum.node.apply.host.quota import RESERVE_BYTES, is_disk_full
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.errors import describe, is_damage, is_database_error
-from kvorum.node.apply.space import RESERVE_BYTES, is_disk_full
 from kvorum.telemetry.log import Logger
 
 READ_ERROR_S: Final = 10.0

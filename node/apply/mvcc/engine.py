@@ -10,8 +10,8 @@ from typing import Final
 
 from rocksdict import AccessType, BlockBasedOptions, Cache, DBCompressionType, Options, Rdict
 
+from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.space import RESERVE_BYTES
 
 MIB: Final = 1 << 20
 

@@ -22,8 +22,8 @@ from kvorum.node.apply.mvcc.message import SHORT, VARINT, HeaderFields, Headers,
 from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, size_of
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
-from kvorum.node.apply.mvcc.reading import Reading
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
+from kvorum.node.apply.mvcc.sliced_read import Reading
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import Writing, check_put, delete_body, execute, plan, prev_kv_field, put_values
 from kvorum.node.check import check_range

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.node import membership
-from kvorum.node.apply import alarms, lease
-from kvorum.node.apply.auth import rows as auth_rows
-from kvorum.node.apply.auth.guard import Guard
-from kvorum.node.apply.auth.users import Users
-from kvorum.node.apply.machine import BrokenInvariant, Machine
+from kvorum.node.apply.machine import alarms, lessor
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.guard import Guard
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.state_machine import BrokenInvariant, Machine
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
@@ -23,9 +23,9 @@ class OfflineStore:
     """The replicated state that a database holds."""
 
     def __init__(self, database: Database) -> None:
-        self.lessor = lease.Lessor()
+        self.lessor = lessor.Lessor()
         self.store = Store(database, self.lessor, HeaderFields(0, 0, 0))
-        self.lessor.restore(*map(database.table, (lease.LEASE_TABLE, lease.ATTACHED_TABLE, lease.CHECKPOINT_TABLE)))
+        self.lessor.restore(*map(database.table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
         self.alarms = alarms.Alarms(database.table(alarms.TABLE))
         self.users = Users(database.table(auth_rows.TABLE))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from kvorum.node.apply.machine import Machine
-from kvorum.node.apply.times import Times
+from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.timing import Times
 from kvorum.node.links.frames import Frame
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvorum.node.apply.host import Job
+from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.telemetry.log import Logger

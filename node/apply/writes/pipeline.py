@@ -16,10 +16,10 @@ from enum import Enum, auto
 from math import inf
 from typing import Final
 
-from kvorum.node.apply.host import Host
-from kvorum.node.apply.machine import Machine, Replies
+from kvorum.node.apply.host.host import Host
+from kvorum.node.apply.machine.state_machine import Machine, Replies
 from kvorum.node.apply.mvcc.errors import is_database_error
-from kvorum.node.apply.times import Times
+from kvorum.node.apply.timing import Times
 from kvorum.node.apply.writes.execution import Execution
 from kvorum.node.apply.writes.speculative import Speculation, entry_of, reports_on
 from kvorum.node.links.frames import ANSWERS, KEPT, Frame, Kind, Process

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node.apply.backup_file import write_backup
+from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.etcd_log_pb2 import LogChange

@@ -6,12 +6,12 @@ from pathlib import Path
 from google.protobuf.message import Message
 
 from kvorum.node import membership
-from kvorum.node.apply import alarms, lease
-from kvorum.node.apply.alarms import Alarms
-from kvorum.node.apply.auth import rows as auth_rows
-from kvorum.node.apply.auth.users import Users
-from kvorum.node.apply.lease import Lessor
-from kvorum.node.apply.machine import USER_CHANGES, Machine
+from kvorum.node.apply.machine import alarms, lessor
+from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.node.apply.machine.state_machine import USER_CHANGES, Machine
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
@@ -133,8 +133,8 @@ class MachineUnderTest:
         self.lessor = Lessor()
         self.store = Store(self.database, self.lessor, IDENTITY)
         self.lessor.restore(
-            self.database.scan(lease.LEASE_TABLE, lease.LEASE_TABLE + b"\xff" * 9),
-            self.database.scan(lease.ATTACHED_TABLE, bytes((lease.ATTACHED_TABLE[0] + 1,))),
+            self.database.scan(lessor.LEASE_TABLE, lessor.LEASE_TABLE + b"\xff" * 9),
+            self.database.scan(lessor.ATTACHED_TABLE, bytes((lessor.ATTACHED_TABLE[0] + 1,))),
         )
         self.alarms = Alarms(self.database.scan(alarms.TABLE, bytes((alarms.TABLE[0] + 1,))))
         self.membership = Membership(self.database.scan(membership.TABLE, bytes((membership.TABLE[0] + 1,))))

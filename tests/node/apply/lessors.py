@@ -1,6 +1,6 @@
 """A lessor that leads, and its time."""
 
-from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply.machine.lessor import Lessor
 
 ELECTION_S = 1.0
 LATEST_S = 0.25  # leases fall due in slots of this length

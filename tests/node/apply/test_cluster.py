@@ -7,10 +7,10 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.apply import reads as reads_module
-from kvorum.node.apply.auto_compaction import REVISION_INTERVAL_S
+from kvorum.node.apply.maintenance.auto_compaction import REVISION_INTERVAL_S
 from kvorum.node.apply.process import PROGRESS_S, TICK_S
 from kvorum.node.apply.read_index import RETRY_S
+from kvorum.node.apply.reads import dispatch as reads_module
 from kvorum.node.apply.writes.pipeline import DEFER_S
 from kvorum.node.links.frames import (
     APPLIED,
@@ -452,7 +452,7 @@ def test_an_alarm_that_was_lost_with_a_leader_is_proposed_again(
     member: MemberUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member.lead_by(OTHER)
-    monkeypatch.setattr("kvorum.node.apply.space.RESERVE_BYTES", 1 << 62)
+    monkeypatch.setattr("kvorum.node.apply.host.quota.RESERVE_BYTES", 1 << 62)
     member.clock.now_s += TICK_S
     member.turn()
     assert [op for op, _ in member.proposals()] == [Op.ALARM], "any member, for itself"

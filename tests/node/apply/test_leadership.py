@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.leadership import Leadership
-from kvorum.node.apply.lease import NOT_PRIMARY, Lessor
+from kvorum.node.apply.machine.lessor import NOT_PRIMARY, Lessor
 
 ME, OTHER = 7, 8
 ELECTION_S = 1.0

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.apply.lease import (
+from kvorum.node.apply.machine.lessor import (
     CHECKPOINT_S,
     CHECKPOINT_TABLE,
     CHECKPOINTS,

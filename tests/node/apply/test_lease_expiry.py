@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from kvorum.node.apply.lease import (
+from kvorum.node.apply.machine.lessor import (
     IN_FLIGHT,
     IN_FLIGHT_KEYS,
     TOGETHER,
@@ -16,7 +16,7 @@ from tests.node.apply.lessors import ELECTION_S, LATEST_S, leader, run
 
 @pytest.fixture
 def window_of_16(monkeypatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.lease.IN_FLIGHT", 16)
+    monkeypatch.setattr("kvorum.node.apply.machine.lessor.IN_FLIGHT", 16)
 
 
 class TestExpiry:

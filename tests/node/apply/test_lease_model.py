@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.lease import ATTACHED_TABLE, GAP_S, LEASE_TABLE, RETRY_S, WAIT, Lessor
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, GAP_S, LEASE_TABLE, RETRY_S, WAIT, Lessor
 
 ELECTION_S = 1.0
 SLOT_S = 0.25

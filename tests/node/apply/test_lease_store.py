@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import LEASE_NOT_FOUND, ApiError
-from kvorum.node.apply.lease import ATTACHED_TABLE, LEASE_TABLE, Lessor
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, LEASE_TABLE, Lessor
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse

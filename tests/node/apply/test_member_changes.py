@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import errors
-from kvorum.node.apply.machine import BrokenInvariant
+from kvorum.node.apply.machine.state_machine import BrokenInvariant
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.internal_pb2 import MemberChange
@@ -145,7 +145,7 @@ def test_no_commit_falls_between_a_change_and_the_end_of_its_entry(machine: Mach
 
 @pytest.fixture
 def tiny_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.machine.SLICE_BYTES", 0)
+    monkeypatch.setattr("kvorum.node.apply.machine.state_machine.SLICE_BYTES", 0)
 
 
 def test_only_this_generations_own_changes_are_answered(machine: MachineUnderTest) -> None:

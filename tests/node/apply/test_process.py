@@ -6,14 +6,15 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.apply import host, process, space
-from kvorum.node.apply.compactor import MOST_ROWS, RETRY_S, Compactor
-from kvorum.node.apply.figures import ApplyFigures
-from kvorum.node.apply.host import Job
+from kvorum.node.apply import process
+from kvorum.node.apply.host import host, quota
+from kvorum.node.apply.host.heartbeat import Progress
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.maintenance.compactor import MOST_ROWS, RETRY_S, Compactor
+from kvorum.node.apply.maintenance.internal_proposals import split_replies
+from kvorum.node.apply.metrics import ApplyFigures
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.own_requests import split_replies
-from kvorum.node.apply.progress import Progress
 from kvorum.node.apply.writes import pipeline
 from kvorum.node.apply.writes.flusher import FLUSH_REQUESTS, Flusher
 from kvorum.node.links.frames import (
@@ -185,7 +186,7 @@ def test_an_alarm_that_the_log_had_no_room_for_is_proposed_again(
     monkeypatch.setattr(process, "TICK_S", 0.0)
     apply.lead()
     assert apply.proposals() == []
-    monkeypatch.setattr(space, "RESERVE_BYTES", 1 << 62)
+    monkeypatch.setattr(quota, "RESERVE_BYTES", 1 << 62)
     apply.turn()
     apply.turn()
     assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())]
@@ -227,7 +228,7 @@ def test_a_lease_expires_only_after_the_keep_alives_that_came(
 
 
 def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.lease.IN_FLIGHT", 10)
+    monkeypatch.setattr("kvorum.node.apply.machine.lessor.IN_FLIGHT", 10)
     clock = MonotonicClock()
     apply = ApplyUnderTest(tmp_path, now=clock)
     apply.lead()
@@ -382,11 +383,11 @@ def test_a_bug_in_a_flush_ends_the_process() -> None:
 
 def test_MA15_shortage() -> None:
     gib = 1 << 30
-    assert space.shortage(99, 100, gib, 0) is None
-    assert space.shortage(100, 100, gib, 0) == "the database has 100 bytes, and its quota is 100"
-    assert space.shortage(100, None, gib, 0) is None
-    assert space.shortage(0, None, space.RESERVE_BYTES + 5, 5) is None
-    assert space.shortage(0, None, space.RESERVE_BYTES + 4, 5) == f"the disk has {space.RESERVE_BYTES + 4} bytes left"
+    assert quota.shortage(99, 100, gib, 0) is None
+    assert quota.shortage(100, 100, gib, 0) == "the database has 100 bytes, and its quota is 100"
+    assert quota.shortage(100, None, gib, 0) is None
+    assert quota.shortage(0, None, quota.RESERVE_BYTES + 5, 5) is None
+    assert quota.shortage(0, None, quota.RESERVE_BYTES + 4, 5) == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"
 
 
 # compaction's pace
@@ -559,7 +560,7 @@ class FakeLifeline:
 
 
 def test_work_that_takes_long_is_no_silence_and_idleness_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.progress.INTERVAL_S", 0.001)
+    monkeypatch.setattr("kvorum.node.apply.host.heartbeat.INTERVAL_S", 0.001)
     lifeline = FakeLifeline()
     progress = Progress(cast(Lifeline, lifeline))
     with progress:

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvorum.node.apply.host import ProcessHost
+from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.process import Apply
-from kvorum.node.apply.state import state_of
+from kvorum.node.apply.status import state_of
 from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Frame, Kind, Process, pack, unpack
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.requests import RECORD, batches

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from kvorum.node.apply.backup_file import write_backup
 from kvorum.node.apply.mvcc.hashing import HashRun
+from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.backup.hashing import NoSuchRevision, hash_kv
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest

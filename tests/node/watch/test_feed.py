@@ -4,7 +4,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.feed import Feed
+from kvorum.node.apply.event_feed import Feed
 from kvorum.node.links.events import Gap, History, HistoryAsk, Marker, MarkerAsk, Revision, decode, encode_ask
 from tests.node.watch.store import Store
 

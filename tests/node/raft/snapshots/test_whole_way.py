@@ -3,11 +3,11 @@
 import asyncio
 from pathlib import Path
 
-from kvorum.node.apply.checkpoint import Checkpoints
-from kvorum.node.apply.contents import read_apart
-from kvorum.node.apply.host import ProcessHost
-from kvorum.node.apply.lease import Lessor
+from kvorum.node.apply.host.checkpoint_info import read_apart
+from kvorum.node.apply.host.host import ProcessHost
+from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.processes.child import Role
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.snapshots.outgoing import Outgoing
@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
 from tests.node.apply.mvcc.store import IDENTITY, finish
 from tests.node.apply.shell import Lines, child_context
-from tests.node.apply.test_checkpoint import aside
+from tests.node.apply.snapshots.test_checkpoint import aside
 from tests.node.raft.peers.members import run, until
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
 from tests.node.raft.snapshots.test_sending import Follower, Processes

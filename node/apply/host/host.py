@@ -1,0 +1,224 @@
+"""What the apply process needs of its surroundings: time, threads and the disk. A simulated cluster gives it others."""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final, Protocol
+
+from kvorum.node.apply.host.checkpoint_info import Contents, read_apart
+from kvorum.node.apply.host.heartbeat import Progress
+from kvorum.node.apply.host.quota import is_no_space
+from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
+from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.node.apply.mvcc import rows
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.engine import MIB, exists, link_files
+from kvorum.node.apply.mvcc.message import HeaderFields
+from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.snapshot_places import Files
+from kvorum.runtime.lifeline import Lifeline
+from kvorum.telemetry.log import Logger
+
+RETRY_S: Final = 1.0
+"""A database that could not be opened for want of room on the disk is tried again after this."""
+
+PROBE_NAME: Final = "probe.sst"
+"""In the store's directory, so that the same quota applies. RocksDB ignores files without a number."""
+
+ConfirmStore = Callable[[int, int], bool]
+"""Takes the index and term of the store's cursor and waits at the start gate; False means stop."""
+
+
+class Stopped(Exception):
+    """The supervisor said stop before the database could be opened."""
+
+
+class CannotOpen(Exception):
+    """The database cannot be opened; the member must not start."""
+
+
+class Job(Protocol):
+    """Work that runs beside the process's turns; a `threading.Thread` is one."""
+
+    def is_alive(self) -> bool:
+        """Whether it has not ended."""
+
+    def join(self) -> None:
+        """Waits for its end."""
+
+
+class Host(Protocol):
+    """The surroundings. `now` is monotonic seconds; `working` is entered around work that may take long."""
+
+    now: Callable[[], float]
+    working: AbstractContextManager[None]
+
+    def beat(self, now: float) -> None:
+        """A turn begins."""
+
+    def long_operation(self, name: str) -> AbstractContextManager[None]:
+        """Entered around work that may rightly take many seconds, when no turns are made."""
+
+    def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
+        """Opens the member's database, or the snapshot that takes its place. Raises Stopped and CannotOpen."""
+
+    def free_bytes(self) -> int:
+        """What is left on the disk of the database."""
+
+    def probe_disk(self, size_bytes: int) -> None:
+        """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
+
+    def restart(self, reason: str) -> None:
+        """Requests a new generation."""
+
+    def run_aside(self, name: str, work: Callable[[], None]) -> Job:
+        """Starts work that must not hold up the turns; it handles its own exceptions."""
+
+    def read_checkpoint(self, path: str) -> Contents:
+        """What a checkpoint holds; called aside, and may take long. Raises CheckpointError."""
+
+    def close(self) -> None:
+        """No more turns are made."""
+
+
+class ProcessHost:
+    """The surroundings of a real process."""
+
+    def __init__(
+        self,
+        db_path: str,
+        snap_path: str,
+        lifeline: Lifeline,
+        logger: Logger,
+        confirm: ConfirmStore = lambda _index, _term: True,
+        run_dir: str | None = None,
+    ) -> None:
+        self._confirm = confirm
+        self._run_dir = run_dir
+        self.now: Callable[[], float] = time.monotonic
+        self.working: AbstractContextManager[None] = Progress(lifeline)
+        self.beat: Callable[[float], None] = lifeline.beat
+        self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation
+        self._progress = self.working
+        self.read_checkpoint: Callable[[str], Contents] = read_apart
+        self._db_path = db_path
+        self._snap_path = snap_path
+        self._lifeline = lifeline
+        self._logger = logger
+
+    def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
+        """See Host. With a full disk it waits."""
+        with self._lifeline.long_operation("opening the database"):
+            installed = self._install()
+            store = self._open(lessor, identity)
+            Files().sync(str(Path(self._db_path).parent))  # RocksDB syncs what it makes, but not its directory's name
+        index = store.cursor.index
+        if installed is not None and index != installed:
+            store.close()
+            raise CannotOpen(f"{self._db_path}: the snapshot of entry {installed} holds entry {index} instead")
+        return store
+
+    def _open(self, lessor: Lessor, identity: HeaderFields) -> Store:
+        while True:
+            try:
+                return self._check_and_open(lessor, identity)
+            except Stopped:
+                raise
+            except Exception as error:
+                if not is_no_space(error):
+                    raise CannotOpen(f"cannot open the database {self._db_path}: {error}") from error
+                self._logger.error("cannot open the database, trying again", error=str(error))
+            select.select([self._lifeline], [], [], RETRY_S)
+            if self._lifeline.stop_requested():
+                raise Stopped
+
+    def _check_and_open(self, lessor: Lessor, identity: HeaderFields) -> Store:
+        """Reads all that a start needs before opening for writing, which deletes files that the MANIFEST lacks."""
+        if not exists(self._db_path):
+            if not self._confirm(0, 0):
+                raise Stopped
+            return Store.open(self._db_path, lessor, identity)
+        with self._linked_files() as links:
+            database = Database(self._db_path, read_only=True, links=links)
+            return self._check(database, lessor, identity)
+
+    def _check(self, database: Database, lessor: Lessor, identity: HeaderFields) -> Store:
+        try:
+            database.check_blob_files()
+            store = Store(database, lessor, identity)
+            database.verify(end=rows.CURRENT)
+            database.verify(rows.CURRENT_END, rows.HISTORY)
+            database.verify(rows.HISTORY_END, rows.VERSIONS)
+            database.verify(rows.VERSIONS_END)
+            if not self._confirm(store.cursor.index, store.cursor.term):
+                raise Stopped
+            Path(self._db_path, PROBE_NAME).unlink(missing_ok=True)
+            database.make_writable()
+        except BaseException:
+            database.close()
+            raise
+        return store
+
+    @contextmanager
+    def _linked_files(self) -> Iterator[str]:
+        """`links` for Database, in the generation's directory; none if the disk has no space for them."""
+        with ExitStack() as stack:
+            try:
+                links = stack.enter_context(TemporaryDirectory(dir=self._run_dir))
+                link_files(self._db_path, links)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                links = ""
+            yield links
+
+    def _install(self) -> int | None:
+        files = Files()
+        try:
+            remove_outgoing(self._snap_path, files)
+            installed = install(self._db_path, self._snap_path, files)
+        except OSError as error:
+            raise CannotOpen(f"cannot install a snapshot: {error}") from error
+        if installed is not None:
+            self._logger.info("installed a snapshot from the leader", snapshot_index=installed)
+        return installed
+
+    def free_bytes(self) -> int:
+        """See Host."""
+        disk = os.statvfs(self._db_path)
+        return disk.f_bavail * disk.f_frsize
+
+    def probe_disk(self, size_bytes: int) -> None:
+        """See Host."""
+        path = Path(self._db_path, PROBE_NAME)
+        block = os.urandom(MIB)  # a compressing file system would not count zeros
+        try:
+            with path.open("wb") as file:
+                for _ in range(0, size_bytes, MIB):
+                    file.write(block)
+                file.flush()
+                os.fdatasync(file.fileno())
+        finally:
+            path.unlink(missing_ok=True)
+
+    def restart(self, reason: str) -> None:
+        """See Host."""
+        self._lifeline.restart(reason)
+
+    def run_aside(self, name: str, work: Callable[[], None]) -> Job:
+        """See Host."""
+        thread = threading.Thread(target=work, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def close(self) -> None:
+        """See Host."""
+        self._progress.close()

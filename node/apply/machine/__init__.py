@@ -1,0 +1,1 @@
+"""The replicated state machine, with its leases, alarms and RBAC state."""

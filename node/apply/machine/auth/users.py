@@ -1,0 +1,339 @@
+"""Users and roles, and whether they count: changed only by what the log says (A1 to A54).
+
+Passwords come hashed: the member that took the request hashed them before it was logged. Every change gives the rows
+that the database must hold for it, and refuses with the API's error before anything has changed.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from bisect import insort
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Final
+
+from google.protobuf.message import Message
+
+from kvorum import errors
+from kvorum.errors import ApiError, Status
+from kvorum.node.apply.machine.auth.permissions import Rights
+from kvorum.node.apply.machine.auth.rows import ROLES, SINCE, STATE, STATE_ROW, USERS
+from kvorum.node.links.requests import MAX_NAME_BYTES, USER, Known
+from kvorum.pb.auth_pb2 import Permission, Role, User
+from kvorum.pb.rpc_pb2 import (
+    AuthDisableRequest,
+    AuthEnableRequest,
+    AuthRoleAddRequest,
+    AuthRoleDeleteRequest,
+    AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest,
+    AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest,
+    AuthUserAddRequest,
+    AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest,
+    AuthUserGetResponse,
+    AuthUserGrantRoleRequest,
+    AuthUserListResponse,
+    AuthUserRevokeRoleRequest,
+)
+from kvorum.ranges import FROM_KEY
+
+ROOT: Final = "root"
+"""The user that must be there, and the role that may do everything."""
+
+MAX_KEPT: Final = 10_000
+"""Rights are worked out once for each user who asks and each revision; so many are kept."""
+
+NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
+"""What whoever was made without a password hears at each login (A8)."""
+
+Change = tuple[bytes, bytes | None]
+"""A row and its value, or None where it goes."""
+
+
+class Users:
+    """All users and roles. `revision` grows with each change (A4)."""
+
+    def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        self.enabled = False
+        self.takes_any_range = False
+        """Whether a permission may be for no key at all, as in etcd up to 3.5 (X27)."""
+        self.revision = 1
+        self._since = 1  # tokens from before are void
+        self._users: dict[str, User] = {}
+        self._users_since: dict[str, int] = {}  # the same for each user
+        self._roles: dict[str, Role] = {}
+        self.rights = lru_cache(MAX_KEPT)(self._work_out)
+        """What whoever asks (`pack_user`; empty: nobody) may do with keys.
+
+        Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied for the name of a certificate that is no
+        user's.
+        """
+        for key, value in rows:
+            if key == STATE:
+                self.revision, self._since, self.enabled = STATE_ROW.unpack(value)
+            elif key.startswith(USERS):
+                user = User.FromString(value[SINCE.size :])
+                name = _text(user.name)
+                self._users[name] = user
+                (self._users_since[name],) = SINCE.unpack_from(value)
+            else:
+                role = Role.FromString(value)
+                self._roles[_text(role.name)] = role
+        self._changes: dict[type[Message], Callable[..., list[Change]]] = {
+            AuthEnableRequest: self._enable,
+            AuthDisableRequest: self._disable,
+            AuthUserAddRequest: self._add_user,
+            AuthUserDeleteRequest: self._delete_user,
+            AuthUserChangePasswordRequest: self._change_password,
+            AuthUserGrantRoleRequest: self._grant_role,
+            AuthUserRevokeRoleRequest: self._revoke_role,
+            AuthRoleAddRequest: self._add_role,
+            AuthRoleDeleteRequest: self._delete_role,
+            AuthRoleGrantPermissionRequest: self._grant_permission,
+            AuthRoleRevokePermissionRequest: self._revoke_permission,
+        }
+
+    # asking
+
+    def _work_out(self, asks: bytes) -> Rights:
+        name = self.check_user(asks)
+        known, revision = USER.unpack_from(asks)
+        if known == Known.MEMBER:
+            return Rights(True, ())
+        if known == Known.CLAIM and revision < self.revision:
+            raise ApiError(errors.AUTH_OLD_REVISION)
+        user = self._users.get(name)
+        if user is None:
+            raise ApiError(errors.PERMISSION_DENIED)
+        roles = [self._roles[role] for role in user.roles if role in self._roles]
+        permissions = (permission for role in roles for permission in role.keyPermission)
+        return Rights(ROOT in user.roles, permissions, is_ahead=known == Known.CLAIM and revision > self.revision)
+
+    def check_user(self, asks: bytes) -> str:
+        """The name of whoever asks. Raises UserEmpty (A17), InvalidAuthToken (A16), or why his token was refused."""
+        if not asks:
+            raise ApiError(errors.USER_EMPTY)
+        known, revision = USER.unpack_from(asks)
+        name = asks[USER.size :].decode()
+        if known == Known.REFUSED:
+            raise ApiError(Status(revision, name))
+        if known == Known.LOGIN and not self._is_good(name, revision):
+            raise ApiError(errors.INVALID_AUTH_TOKEN)
+        return name
+
+    def check_root(self, asks: bytes) -> None:
+        """Raises as `check_user`; UserNotFound; PermissionDenied for all but holders of the role root (A37)."""
+        name = self.check_user(asks)
+        if asks[0] != Known.MEMBER and ROOT not in self._user(name).roles:
+            raise ApiError(errors.PERMISSION_DENIED)
+
+    def _is_good(self, name: str, revision: int) -> bool:
+        """Whether a token that this user got at that revision is still one."""
+        return name in self._users and revision >= max(self._since, self._users_since[name])
+
+    def password_hash(self, name: str) -> bytes:
+        """What a password is compared with; empty where there is no such user. Raises AuthNotEnabled, NO_PASSWORD."""
+        if not self.enabled:
+            raise ApiError(errors.AUTH_NOT_ENABLED)
+        user = self._users.get(name)
+        if user is None or len(user.name) > MAX_NAME_BYTES:
+            return b""
+        if user.options.no_password:
+            raise ApiError(NO_PASSWORD)
+        return user.password
+
+    def check_login(self, name: str, hashed: bytes) -> None:
+        """Whether this is still the hash that the user's password was compared with. Raises as above, AuthFailed."""
+        if not hashed or self.password_hash(name) != hashed:
+            raise ApiError(errors.AUTH_FAILED)
+
+    def roles_of(self, name: str) -> AuthUserGetResponse:
+        """Raises UserNotFound."""
+        return AuthUserGetResponse(roles=self._user(name).roles)
+
+    def holds(self, name: str, role: str) -> bool:
+        """Whether there is such a user, who has the role."""
+        return name in self._users and role in self._users[name].roles
+
+    def permissions_of(self, role: str) -> AuthRoleGetResponse:
+        """Raises RoleNotFound. The role root, once it was made, has one permission, for everything (A45)."""
+        found = self._role(role)
+        if role == ROOT:
+            return AuthRoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
+        return AuthRoleGetResponse(perm=found.keyPermission)
+
+    def names(self) -> AuthUserListResponse:
+        """All users, sorted."""
+        return AuthUserListResponse(users=sorted(self._users, key=str.encode))
+
+    def role_names(self) -> AuthRoleListResponse:
+        """All roles, sorted."""
+        return AuthRoleListResponse(roles=sorted(self._roles, key=str.encode))
+
+    # changing
+
+    def execute(self, request: Message) -> list[Change]:
+        """The rows that a request changes. Raises ApiError."""
+        rows = self._changes[type(request)](request)
+        if rows:
+            self.rights.cache_clear()
+        return rows
+
+    def _enable(self, _: AuthEnableRequest) -> list[Change]:
+        if self.enabled:
+            return []
+        root = self._users.get(ROOT)
+        if root is None:
+            raise ApiError(errors.ROOT_USER_NOT_EXIST)
+        if ROOT not in root.roles:
+            raise ApiError(errors.ROOT_ROLE_NOT_EXIST)
+        self.enabled = True
+        return [self._state()]
+
+    def _disable(self, _: AuthDisableRequest) -> list[Change]:
+        if not self.enabled:
+            return []
+        self.enabled = False
+        self._since = self.revision + 1
+        return self._changed()
+
+    def _add_user(self, request: AuthUserAddRequest) -> list[Change]:
+        if not request.name:
+            raise ApiError(errors.USER_EMPTY)
+        if request.name in self._users:
+            raise ApiError(errors.USER_ALREADY_EXIST)
+        user = User(name=request.name.encode(), options=request.options)
+        user.options.SetInParent()
+        if not request.options.no_password:
+            user.password = _hash(request.hashedPassword)
+        self._users_since[request.name] = self.revision + 1
+        return self._store_user(user)
+
+    def _delete_user(self, request: AuthUserDeleteRequest) -> list[Change]:
+        if self.enabled and request.name == ROOT:
+            raise ApiError(errors.INVALID_AUTH_MGMT)
+        self._user(request.name)
+        del self._users[request.name], self._users_since[request.name]
+        return self._changed((USERS + request.name.encode(), None))
+
+    def _change_password(self, request: AuthUserChangePasswordRequest) -> list[Change]:
+        user = User.FromString(self._user(request.name).SerializeToString())
+        if not user.options.no_password:
+            user.password = _hash(request.hashedPassword)
+        self._users_since[request.name] = self.revision + 1
+        return self._store_user(user)
+
+    def _grant_role(self, request: AuthUserGrantRoleRequest) -> list[Change]:
+        user = self._user(request.user)
+        if request.role != ROOT:
+            self._role(request.role)
+        if request.role in user.roles:
+            return []
+        roles = list(user.roles)
+        insort(roles, request.role, key=str.encode)
+        return self._store_roles(user, roles)
+
+    def _revoke_role(self, request: AuthUserRevokeRoleRequest) -> list[Change]:
+        if self.enabled and request.name == ROOT and request.role == ROOT:
+            raise ApiError(errors.INVALID_AUTH_MGMT)
+        user = self._user(request.name)
+        if request.role not in user.roles:
+            raise ApiError(errors.ROLE_NOT_GRANTED)
+        return self._store_roles(user, [role for role in user.roles if role != request.role])
+
+    def _add_role(self, request: AuthRoleAddRequest) -> list[Change]:
+        if not request.name:
+            raise ApiError(errors.ROLE_EMPTY)
+        if request.name in self._roles:
+            raise ApiError(errors.ROLE_ALREADY_EXIST)
+        return self._store_role(Role(name=request.name.encode()))
+
+    def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
+        """It goes from all who have it (A44)."""
+        if self.enabled and request.role == ROOT:
+            raise ApiError(errors.INVALID_AUTH_MGMT)
+        self._role(request.role)
+        del self._roles[request.role]
+        rows: list[Change] = [(ROLES + request.role.encode(), None)]
+        for name, user in self._users.items():
+            if request.role in user.roles:
+                left = User.FromString(user.SerializeToString())
+                left.roles.remove(request.role)
+                self._users[name] = left
+                rows.append(self._user_row(left))
+        return self._changed(*rows)
+
+    def _grant_permission(self, request: AuthRoleGrantPermissionRequest) -> list[Change]:
+        if not request.HasField("perm"):
+            raise ApiError(errors.PERMISSION_NOT_GIVEN)
+        given = request.perm
+        is_empty = not given.key or (given.range_end not in (b"", FROM_KEY) and given.range_end <= given.key)
+        if is_empty and not self.takes_any_range:
+            raise ApiError(errors.INVALID_AUTH_MGMT)
+        role = self._role(request.name)
+        place = (given.key, given.range_end)
+        others = [permission for permission in role.keyPermission if (permission.key, permission.range_end) != place]
+        insort(others, given, key=lambda permission: permission.key)
+        return self._store_role(Role(name=role.name, keyPermission=others))
+
+    def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
+        role = self._role(request.role)
+        place = (request.key, request.range_end)
+        left = [permission for permission in role.keyPermission if (permission.key, permission.range_end) != place]
+        if len(left) == len(role.keyPermission):
+            raise ApiError(errors.PERMISSION_NOT_GRANTED)
+        return self._store_role(Role(name=role.name, keyPermission=left))
+
+    # rows
+
+    def _user(self, name: str) -> User:
+        user = self._users.get(name)
+        if user is None:
+            raise ApiError(errors.USER_NOT_FOUND)
+        return user
+
+    def _role(self, name: str) -> Role:
+        role = self._roles.get(name)
+        if role is None:
+            raise ApiError(errors.ROLE_NOT_FOUND)
+        return role
+
+    def _store_roles(self, user: User, roles: list[str]) -> list[Change]:
+        changed = User.FromString(user.SerializeToString())
+        del changed.roles[:]
+        changed.roles.extend(roles)
+        return self._store_user(changed)
+
+    def _store_user(self, user: User) -> list[Change]:
+        self._users[_text(user.name)] = user
+        return self._changed(self._user_row(user))
+
+    def _store_role(self, role: Role) -> list[Change]:
+        self._roles[_text(role.name)] = role
+        return self._changed((ROLES + role.name, role.SerializeToString(deterministic=True)))
+
+    def _changed(self, *rows: Change) -> list[Change]:
+        self.revision += 1
+        return [*rows, self._state()]
+
+    def _state(self) -> Change:
+        return STATE, STATE_ROW.pack(self.revision, self._since, self.enabled)
+
+    def _user_row(self, user: User) -> Change:
+        since = SINCE.pack(self._users_since[_text(user.name)])
+        return USERS + user.name, since + user.SerializeToString(deterministic=True)
+
+
+def _hash(text: str) -> bytes:
+    """A password's hash as it is stored: requests have it in base64. Raises NO_PASSWORD, as the reference does."""
+    try:
+        return b64decode(text, validate=True)
+    except ValueError as error:
+        raise ApiError(NO_PASSWORD) from error
+
+
+def _text(name: bytes) -> str:
+    """Names are text in requests, and bytes where they are stored."""
+    return name.decode()

@@ -1,0 +1,1 @@
+"""Read-only requests, which bypass the Raft log."""

@@ -1,0 +1,418 @@
+"""Requests that need no log: ranges, lease questions, hashes, members.
+
+Small work is answered at once, long work in slices: see `kvorum.node.apply.reads.sliced`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum import errors
+from kvorum.errors import ApiError, Code, Status
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.auth.tokens import SimpleTokens
+from kvorum.node.apply.machine.downgrade import validate_downgrade
+from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.mvcc.errors import ReadFailed
+from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES
+from kvorum.node.apply.mvcc.store import lone_key
+from kvorum.node.apply.outbox import Outbox, Reader
+from kvorum.node.apply.read_index import RANGE, ReadIndex, Waiting, split
+from kvorum.node.apply.reads.leases import LeaseReads
+from kvorum.node.apply.reads.sliced import Ask, LongReads
+from kvorum.node.apply.timing import Read, Times
+from kvorum.node.check import check_range
+from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, OWN, READ, REPLY, Op, is_user, pack_read
+from kvorum.node.slow_lines import LINES_PER_S
+from kvorum.pb.rpc_pb2 import (
+    AuthRoleGetRequest,
+    AuthStatusResponse,
+    AuthUserGetRequest,
+    DowngradeRequest,
+    MemberListResponse,
+    RangeRequest,
+)
+
+TURN_S: Final = 0.004
+"""The reads of one front in one turn take about this; what is left waits for the next turn."""
+
+TURN_BYTES: Final = WHOLE_BYTES
+"""Their turn also ends at this size of replies."""
+
+LOOK: Final = 15
+"""The clock is looked at before every 16th range: for each it would add 5 % to a get."""
+
+FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE})
+"""What other members' fronts may ask here."""
+
+MAX_FORWARDS: Final = 10_000
+"""Frames of forwarded questions that wait for their turn."""
+
+INDEX_DIGITS: Final = 20
+"""Of the largest index."""
+
+Parked = tuple[bytes, int, bool, float]
+"""A frame, how far it is answered, whether the store holds all that was acknowledged before it came, and when that
+was."""
+
+
+class Reads(LongReads):
+    """Answers READS frames into the outbox; `run` goes on with the long ones.
+
+    `now` is a monotonic clock, `run_aside` is `Host`'s. What has to wait for others fails after `request_timeout_s`.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        outbox: Outbox,
+        figures: ApplyFigures,
+        leadership: Leadership,
+        now: Callable[[], float],
+        run_aside: Callable[[str, Callable[[], None]], Job],
+        *,
+        max_request_bytes: int,
+        request_timeout_s: float,
+        times: Times,
+        tokens: SimpleTokens,
+        on_defragment: Callable[[bool], None] = lambda _is_under_way: None,
+    ) -> None:
+        """`on_defragment` is told when a defragmentation begins and when it has ended."""
+        super().__init__(machine, outbox, figures, now, run_aside, times, max_request_bytes, on_defragment)
+        self._leadership = leadership
+        self._tokens = tokens
+        self._request_timeout_s = request_timeout_s
+        self.read_index = ReadIndex(request_timeout_s)
+        self.leases = LeaseReads(machine, outbox, figures, now, leadership, self.read_index, request_timeout_s)
+        self._parked: dict[int, deque[Parked]] = {}  # by front
+        self._forwards: deque[tuple[bytes, Parked]] = deque()
+        self._turn_bytes = 0
+        users = machine.users
+        self._handlers: dict[int, Callable[[bytes], bytes]] = {
+            Op.LEASE_LEASES: lambda _body: self.leases.leases(),
+            Op.MEMBER_LIST: self._member_list,
+            Op.AUTH_STATUS: self._auth_status,
+            Op.PASSWORD: self._password,
+            Op.USER_GET: lambda body: self._said(users.roles_of(AuthUserGetRequest.FromString(body).name)),
+            Op.USER_LIST: lambda _body: self._said(users.names()),
+            Op.ROLE_GET: lambda body: self._said(users.permissions_of(AuthRoleGetRequest.FromString(body).role)),
+            Op.ROLE_LIST: lambda _body: self._said(users.role_names()),
+            **{op: lambda _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},  # that was looked at before
+            Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
+        }
+
+    def on_frame(self, frame: Frame) -> None:
+        """Takes in the reads of a front: those that need a read index wait for one, the others for `answer`."""
+        if self._leadership.granted:
+            self._park(frame.sender, frame.data, HEADER_BYTES, True, self._now())
+        else:
+            self._sort(frame.sender, frame.data, HEADER_BYTES)
+
+    def on_forwards(self, frame: Frame) -> bool:
+        """Takes in what fronts of other members ask of the leader; they ask again for what is not answered.
+
+        False: it is not of that form, or too much waits, and it is dropped.
+        """
+        data = frame.data
+        at = HEADER_BYTES + FORWARD.size
+        if len(self._forwards) >= MAX_FORWARDS or not _is_forward(data, at):
+            return False
+        reader = data[HEADER_BYTES:at]
+        if self._leadership.granted:
+            self._park(reader, data, at, True, self._now())
+        else:
+            self._sort(reader, data, at)
+        return True
+
+    def _sort(self, reader: Reader, data: bytes, at: int) -> None:
+        waits, others = split(data, at)
+        now = self._now()
+        if waits is not None:
+            if not self._leadership.leader:
+                waits = self._without_faulty(reader, waits, at)
+            if len(waits) > at and not self.read_index.add(reader, waits, at, now):
+                self.fail([Waiting(reader, waits, at, now)], errors.REQUEST_TOO_MANY_REQUESTS)
+        if others is not None:
+            self._park(reader, others, at, False, now)
+
+    def _park(self, reader: Reader, data: bytes, at: int, is_current: bool, came_s: float) -> None:
+        if isinstance(reader, bytes):
+            self._forwards.append((reader, (data, at, is_current, came_s)))
+            return
+        parked = self._parked.get(reader)
+        if parked is None:
+            parked = self._parked[reader] = deque()
+        parked.append((data, at, is_current, came_s))
+
+    def release(self, ready: Iterable[Waiting]) -> None:
+        """These have what they waited for, and wait for `answer` now."""
+        for reader, data, at, until in ready:
+            self._park(reader, data, at, True, until - self._request_timeout_s)
+
+    def fail(self, given_up: Iterable[Waiting], status: Status) -> None:
+        """These get no read index. A range with a fault of its own gets the error of that (P1)."""
+        for reader, data, at, _ in given_up:
+            data = self._without_faulty(reader, data, at)
+            for sequence, _, _, _ in _records(data, at):
+                self._outbox.fail(reader, sequence, *status)
+
+    def _without_faulty(self, reader: Reader, data: bytes, at: int) -> bytes:
+        """Answers the ranges that can only fail; the others are returned, after `data[:at]`."""
+        kept = [data[:at]]
+        for sequence, op, body, record in _records(data, at):
+            status = _fault(body) if op == Op.RANGE else None
+            if status is None:
+                kept.append(record)
+            else:
+                self._outbox.fail(reader, sequence, *status)
+        return b"".join(kept)
+
+    @property
+    def none_wait(self) -> bool:
+        """Whether nobody waits for more than `answer`: a read index, a lease, or a long read's next slice."""
+        return not (self.read_index.waiting or self.leases.waits or self.long_reads)
+
+    def answer(self) -> bool:
+        """Answers what came, for each front as far as it has credit for replies, and its share of the turn goes.
+
+        Returns whether there is more to answer at once.
+        """
+        more = False
+        for front, parked in self._parked.items():
+            if not parked or not self._outbox.open(front):
+                continue
+            until = self._begin_turn()
+            while parked:
+                frame = parked.popleft()
+                at = self._answer(front, frame, until)
+                if at < len(frame[0]):
+                    parked.appendleft((frame[0], at, *frame[2:]))
+                    more = True
+                    break
+        if self._forwards:
+            more = self._answer_forwards() or more
+        return more
+
+    def _begin_turn(self) -> float:
+        """Returns when it ends."""
+        self._turn_bytes = 0
+        return self._now() + TURN_S
+
+    def _answer_forwards(self) -> bool:
+        until = self._begin_turn()
+        while self._forwards:
+            reader, frame = self._forwards.popleft()
+            at = self._answer(reader, frame, until)
+            if at < len(frame[0]):
+                self._forwards.appendleft((reader, (frame[0], at, *frame[2:])))
+                return True
+        return False
+
+    def _answer(self, front: Reader, parked: Parked, until: float) -> int:
+        """Answers what is left of a frame while there is time; returns the offset of the first read not answered."""
+        data, at, is_current, came_s = parked
+        replies: list[bytes] = []
+        begin_range = self._machine.store.begin_range
+        handlers = self._handlers
+        unpack = READ.unpack_from
+        pack_reply = REPLY.pack
+        now = self._now
+        began_s = now()
+        if began_s >= until:
+            return at
+        begun_at = at
+        end = len(data)
+        ranges = later = txns = 0
+        failed: dict[int, int] = {}
+        asks = b""
+        users = self._machine.users
+        with_users = users.enabled
+        known_asks = None
+        guard = self._machine.guard
+        get = self._machine.store.get
+        turn_bytes = self._turn_bytes
+        while at < end and turn_bytes < TURN_BYTES:
+            if not ranges & LOOK and at != begun_at and now() >= until:
+                break
+            length, op, flags, user_bytes, sequence = unpack(data, at)
+            at += READ.size
+            body = data[at + user_bytes : at + length]
+            if with_users:
+                asks = data[at : at + user_bytes]
+            at += length
+            try:
+                if op == RANGE:
+                    ranges += 1
+                    if not with_users:
+                        read = begin_range(body)
+                    else:
+                        key = lone_key(body)
+                        if key is not None and asks != known_asks:  # mostly one user asks for much at a time
+                            for_get = users.rights(asks).for_get
+                            known_asks = asks
+                        if key is not None and for_get(key) & 1:
+                            read = get(key)  # the commonest: read off its bytes once
+                        else:
+                            guard.check(RANGE, asks, body)
+                            read = begin_range(body)
+                    if type(read) is not bytes:  # isinstance asks the abstract class first: 0.2 us
+                        # Begun once more when its turn comes: until then this view would grow old.
+                        self._later(Ask(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body))
+                        later += 1
+                        continue
+                    reply = read
+                else:
+                    if with_users:
+                        if front == Process.RAFT:
+                            asks = OWN
+                        guard.check(op, asks, body)
+                    if op in handlers:
+                        reply = handlers[op](body)
+                    else:
+                        begun = self._begin(Ask(front, sequence, op, body, came_s, asks, flags), is_current)
+                        if begun is None:
+                            continue
+                        txns += 1
+                        reply = begun
+            except (ApiError, ReadFailed) as error:
+                failed[op] = failed.get(op, 0) + 1
+                code, text = error.status
+                message = text.encode()
+                replies.append(pack_reply(sequence, len(message), code) + message)
+            except DecodeError as error:
+                failed[op] = failed.get(op, 0) + 1
+                message = f"grpc: error unmarshalling request: {error}".encode()
+                replies.append(pack_reply(sequence, len(message), Code.INTERNAL) + message)
+            else:
+                size_bytes = len(reply)
+                turn_bytes += size_bytes
+                if size_bytes > WHOLE_BYTES and flags & DEFERRABLE:  # larger than its first rows suggested
+                    self._outbox.fail(front, sequence, DEFERRED, "")
+                    later += 1
+                else:
+                    replies.append(pack_reply(sequence, size_bytes, 0) + reply)
+        self._turn_bytes = turn_bytes
+        self._figures.ranges += ranges
+        txns += failed.get(Op.TXN_READ, 0)
+        answered = ranges - later + txns
+        if answered and self._times.read_together(came_s, began_s, answered, txns, failed):
+            self._times.tell_slow(came_s, islice(_answered(data, begun_at, replies), LINES_PER_S))
+        self._outbox.add(front, replies)
+        return at
+
+    def _begin(self, ask: Ask, is_current: bool) -> bytes | None:
+        """Work that may take several slices, or an answer that has to wait: then None."""
+        front, sequence, op, body, _, asks, _ = ask
+        store = self._machine.store
+        match op:
+            case Op.TXN_READ:
+                self._figures.read_txns += 1
+                return self._txn(ask)
+            case Op.LEASE_KEEP_ALIVE:
+                self.leases.keep_alive(front, sequence, body, asks, is_current=is_current)
+            case Op.LEASE_TIME_TO_LIVE:
+                self.leases.time_to_live(front, sequence, body, asks)
+            case Op.TOKEN:
+                self._find_token(front, sequence, body, is_current)
+            case Op.STREAM_CREDIT:
+                self._credit_stream(ask)
+            case Op.HASH_KV:
+                self._later(ask, partial(store.begin_hash_kv, body), self._figures.hash_rev_s)
+            case Op.HASH:
+                self._later(ask, store.begin_hash, self._figures.hash_s)
+            case Op.DEFRAGMENT:
+                self._defragment(front, sequence)
+            case _:
+                assert op == Op.RANGE_STREAM, f"apply got a read of kind {op}"
+                self._stream(ask)
+        return None
+
+    def _find_token(self, front: Reader, sequence: int, body: bytes, is_current: bool) -> None:
+        """Whose a token is. One from an entry that may not be here yet is looked for again when it must be (A12)."""
+        text = body.decode()
+        user = self._tokens.find(text, self._now())
+        if user is not None:
+            self._outbox.reply(front, sequence, user)
+        elif is_current or not _is_later(text, self._machine.applied_index):
+            self._outbox.fail(front, sequence, *errors.INVALID_AUTH_TOKEN)
+        elif not self.read_index.add(front, pack_read(Op.TOKEN, sequence, body), 0, self._now()):
+            self._outbox.fail(front, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _member_list(self, _body: bytes) -> bytes:
+        members = self._machine.membership.members()
+        return self._machine.store.header(0) + MemberListResponse(members=members).SerializeToString()
+
+    def _downgrade_validate(self, body: bytes) -> bytes:
+        reply = validate_downgrade(self._machine.membership, DowngradeRequest.FromString(body))
+        return self._machine.store.header() + reply
+
+    def _auth_status(self, _body: bytes) -> bytes:
+        users = self._machine.users
+        return self._said(AuthStatusResponse(enabled=users.enabled, authRevision=users.revision))
+
+    def _password(self, body: bytes) -> bytes:
+        users = self._machine.users
+        return users.revision.to_bytes(8, "little") + users.password_hash(body.decode())
+
+    def _said(self, response: Message) -> bytes:
+        """A reply about users, which came without its header (A57)."""
+        return self._machine.store.header() + response.SerializeToString()
+
+
+def _is_later(token: str, index: int) -> bool:
+    """Whether a simple token names an entry behind that index."""
+    number = token.rpartition(".")[2]
+    return number.isdecimal() and len(number) <= INDEX_DIGITS and int(number) > index
+
+
+def _records(data: bytes, at: int) -> Iterator[tuple[int, int, bytes, bytes]]:
+    """(sequence, op, body, whole record) of each READ record."""
+    while at < len(data):
+        length, op, _, user_bytes, sequence = READ.unpack_from(data, at)
+        body_at = at + READ.size
+        after = body_at + length
+        yield sequence, op, data[body_at + user_bytes : after], data[at:after]
+        at = after
+
+
+def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[Read]:
+    """The ranges and transactions from offset `at` on that these packed replies answer."""
+    said = {}
+    for packed in replies:
+        sequence, _, code = REPLY.unpack_from(packed)
+        said[sequence] = code, packed[REPLY.size :]
+    for sequence, op, body, _ in _records(data, at):
+        if sequence in said and op in (Op.RANGE, Op.TXN_READ):
+            code, reply = said[sequence]
+            yield Read(op, body, b"", reply.decode()) if code else Read(op, body, reply)
+
+
+def _is_forward(data: bytes, at: int) -> bool:
+    """Whether `data[at:]` is one READ record after the other, of ops that may be forwarded: another member sent it."""
+    while at + READ.size <= len(data):
+        length, op, _, user_bytes, _ = READ.unpack_from(data, at)
+        at += READ.size
+        if op not in FORWARDED or user_bytes > length or not is_user(data[at : at + user_bytes]):
+            return False
+        at += length
+    return at == len(data)
+
+
+def _fault(body: bytes) -> Status | None:
+    """What a RangeRequest is refused with wherever it is read, if anything."""
+    try:
+        check_range(RangeRequest.FromString(body))
+    except ApiError as error:
+        return error.status
+    except DecodeError as error:
+        return Status(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
+    return None

@@ -1,0 +1,160 @@
+"""Questions about leases that only the leader's apply can answer, since it keeps the time: keep-alive, time to live.
+
+A question that comes to another member is answered with ELSEWHERE: the front that asked finds the leader. At the
+leader a question may have to wait: until its term's first entry is applied, until a quorum confirms that it still
+leads, until a revoke under way is decided, or, for a lease not known here, for what was granted at other members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from kvorum import errors
+from kvorum.errors import ApiError
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.lessor import NOT_PRIMARY, WAIT
+from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.outbox import Outbox, Reader
+from kvorum.node.apply.read_index import ReadIndex
+from kvorum.node.links.requests import ELSEWHERE, Op, pack_read
+from kvorum.pb.rpc_pb2 import (
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseLeasesResponse,
+    LeaseStatus,
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+)
+
+MAX_WAITING: Final = 100_000
+"""Questions that wait here; what comes beyond is refused."""
+
+
+class _Waiting(NamedTuple):
+    reader: Reader
+    sequence: int
+    op: int
+    body: bytes
+    until: float
+    asks: bytes
+
+
+class LeaseReads:
+    """Answers into the outbox. `now` is a monotonic clock; what waits longer than `timeout_s` is given up."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        outbox: Outbox,
+        figures: ApplyFigures,
+        now: Callable[[], float],
+        leadership: Leadership,
+        read_index: ReadIndex,
+        timeout_s: float,
+    ) -> None:
+        self._machine = machine
+        self._outbox = outbox
+        self._figures = figures
+        self._now = now
+        self._leadership = leadership
+        self._read_index = read_index
+        self._timeout_s = timeout_s
+        self._waiting: list[_Waiting] = []
+
+    def keep_alive(self, reader: Reader, sequence: int, body: bytes, asks: bytes, *, is_current: bool) -> None:
+        """Renews a lease. `is_current`: what was granted anywhere before the question came is applied here.
+
+        One whose revoke is under way is answered when that is decided (L9). Raises DecodeError.
+        """
+        until = self._now() + self._timeout_s
+        self._keep_alive(_Waiting(reader, sequence, Op.LEASE_KEEP_ALIVE, body, until, asks), is_current)
+
+    def time_to_live(self, reader: Reader, sequence: int, body: bytes, asks: bytes) -> None:
+        """What is left of a lease. Raises DecodeError."""
+        until = self._now() + self._timeout_s
+        self._time_to_live(_Waiting(reader, sequence, Op.LEASE_TIME_TO_LIVE, body, until, asks))
+
+    def leases(self) -> bytes:
+        """The ids of all leases, as this member has them (L18)."""
+        leases = [LeaseStatus(ID=lease_id) for lease_id in self._machine.lessor.leases()]
+        return self._machine.store.header() + LeaseLeasesResponse(leases=leases).SerializeToString()
+
+    @property
+    def waits(self) -> bool:
+        """Whether a question waits for something to happen here."""
+        return bool(self._waiting)
+
+    def retry(self) -> None:
+        """What was waited for may have happened, or have taken too long: asks again for all that wait."""
+        waiting = self._waiting
+        if not waiting:
+            return
+        self._waiting = []
+        for ask in waiting:
+            try:  # rights may have been taken away, or keys attached
+                self._machine.check_read(ask.op, ask.asks, ask.body)
+            except ApiError as error:
+                self._outbox.fail(ask.reader, ask.sequence, *error.status)
+                continue
+            if ask.op == Op.LEASE_KEEP_ALIVE:
+                self._keep_alive(ask, False)
+            else:
+                self._time_to_live(ask)
+
+    def _keep_alive(self, ask: _Waiting, is_current: bool) -> None:
+        reader, sequence, _, body, until, asks = ask
+        lease_id = LeaseKeepAliveRequest.FromString(body).ID
+        header = self._machine.store.header()  # before the renewal (L11)
+        now = self._now()
+        try:
+            ttl_s = self._machine.lessor.keep_alive(lease_id, now)
+        except ApiError:
+            self._wait_to_lead(ask, now)
+            return
+        if ttl_s == WAIT:
+            if now < until:
+                self._wait(ask)
+            else:  # its front has given up; whoever keeps asking must not pile up here
+                self._outbox.fail(reader, sequence, *errors.TIMEOUT)
+        elif ttl_s or is_current or self._leadership.granted:
+            self._figures.renewed_leases += ttl_s > 0
+            reply = header + LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s).SerializeToString()
+            self._outbox.reply(reader, sequence, reply)
+        elif not self._read_index.add(
+            reader, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=asks), 0, now
+        ):  # which makes sure of an unknown lease first (L13)
+            self._outbox.fail(reader, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _time_to_live(self, ask: _Waiting) -> None:
+        request = LeaseTimeToLiveRequest.FromString(ask.body)
+        now = self._now()
+        try:
+            found = self._machine.lessor.time_to_live(request.ID, now, keys=request.keys)
+        except ApiError:
+            self._wait_to_lead(ask, now)
+            return
+        response = LeaseTimeToLiveResponse(
+            ID=request.ID, TTL=found.ttl_s, grantedTTL=found.granted_ttl_s, keys=found.keys
+        )
+        self._outbox.reply(ask.reader, ask.sequence, self._machine.store.header() + response.SerializeToString())
+
+    def _wait_to_lead(self, waiting: _Waiting, now: float) -> None:
+        """The lessor keeps no time here now: is that for a moment, or for another member?"""
+        if not self._leadership.leads:
+            self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
+        elif now < waiting.until:
+            self._wait(waiting)
+        elif isinstance(waiting.reader, bytes):  # another member's front goes on asking whoever leads
+            self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
+        else:
+            self._outbox.fail(
+                waiting.reader, waiting.sequence, *NOT_PRIMARY
+            )  # it could not confirm in time that it still leads (L33)
+
+    def _wait(self, waiting: _Waiting) -> None:
+        if len(self._waiting) < MAX_WAITING:
+            self._waiting.append(waiting)
+        else:
+            self._outbox.fail(waiting.reader, waiting.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)

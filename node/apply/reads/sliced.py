@@ -1,0 +1,297 @@
+"""Reads that take long: each is a generator of slices of at most a few milliseconds, which the shell runs in turn with
+everything else."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from kvorum.errors import ApiError, Code
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe
+from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, Reading
+from kvorum.node.apply.mvcc.stream import RangeStream
+from kvorum.node.apply.outbox import Outbox, Reader
+from kvorum.node.apply.reads.txn import TxnRead
+from kvorum.node.apply.timing import Read, Times
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
+from kvorum.node.links.stats import Histogram
+
+Task = Iterator[bool]
+"""Yields after each slice: whether it can go on at once, or waits for a thread or for its front."""
+
+SLICE_ROWS: Final = 1000
+"""A slice of long work: about a millisecond."""
+
+SAMPLE_ROWS: Final = 100
+"""The first slice, from which the size of a reply is estimated. It is wasted if the read is deferred."""
+
+STREAM_WINDOW: Final = 2
+"""Messages of a RangeStream that the front has not acknowledged."""
+
+STREAM_VIEW_S: Final = 1.0
+"""How long a RangeStream without credit keeps its view of the database; to open it again may take a scan."""
+
+MAX_TASKS: Final = 64
+MAX_WAITING: Final = 1000
+"""Long reads under way at the same time, each with its view of the database, and those without one that wait for credit
+or a thread; those beyond begin later."""
+
+
+class Ask(NamedTuple):
+    """One read, and when it came."""
+
+    reader: Reader
+    sequence: int
+    op: int
+    body: bytes
+    came_s: float
+    asks: bytes
+    """Who does (`pack_user`); known only while users are on."""
+    flags: int
+
+
+@dataclass(slots=True)
+class _Flow:
+    """A RangeStream in progress. While paused it has no task, so stalled clients cannot use up the tasks."""
+
+    ask: Ask
+    stream: RangeStream | None = None
+    credit: int = STREAM_WINDOW
+    is_paused: bool = False
+    is_cancelled: bool = False
+
+
+class LongReads:
+    """Those under way, and those that wait. Their answers go into the outbox."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        outbox: Outbox,
+        figures: ApplyFigures,
+        now: Callable[[], float],
+        run_aside: Callable[[str, Callable[[], None]], Job],
+        times: Times,
+        max_request_bytes: int,
+        on_defragment: Callable[[bool], None],
+    ) -> None:
+        self._machine = machine
+        self._outbox = outbox
+        self._figures = figures
+        self._now = now
+        self._run_aside = run_aside
+        self._times = times
+        self._max_request_bytes = max_request_bytes
+        self._on_defragment = on_defragment
+        self._tasks: deque[Task] = deque()
+        self._queued: deque[Task] = deque()  # not begun
+        self._flows: dict[tuple[Reader, int], _Flow] = {}
+        self._defragment_asks: list[tuple[Reader, int]] = []
+        self._defragmenting = False
+
+    @property
+    def open_reads(self) -> int:
+        """Long reads under way."""
+        return len(self._tasks)
+
+    @property
+    def long_reads(self) -> int:
+        """Those under way and those that wait to begin."""
+        return len(self._tasks) + len(self._queued)
+
+    def run(self, until: float) -> bool:
+        """Runs slices in turn until that time; returns whether there are more to run at once."""
+        tasks = self._tasks
+        queued = self._queued
+        waiting: list[Task] = []
+        while self._now() < until:
+            if queued and len(tasks) < MAX_TASKS and len(waiting) < MAX_WAITING:
+                tasks.append(queued.popleft())
+            if not tasks:
+                break
+            task = tasks.popleft()
+            can_go_on = next(task, None)
+            if can_go_on:
+                tasks.append(task)
+            elif can_go_on is not None:
+                waiting.append(task)
+        more = bool(tasks or (queued and len(waiting) < MAX_WAITING))
+        tasks.extend(waiting)
+        return more
+
+    def close(self) -> None:
+        """Lets go of all views of the database; what was asked stays unanswered."""
+        self._tasks.clear()
+        self._queued.clear()
+        self._flows.clear()
+
+    def _txn(self, ask: Ask) -> bytes | None:
+        """The answer to a transaction that only reads; None: it comes later."""
+        store = self._machine.store
+        txn = TxnRead(store.keyspace, ask.body, store.header())
+        while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= WHOLE_BYTES:
+            if (reply := txn.step(SLICE_ROWS)) is not None:
+                return reply
+        self._later(ask, lambda: TxnRead(store.keyspace, ask.body, store.header()))
+        return None
+
+    def _stream(self, ask: Ask) -> None:
+        flow = self._flows[ask.reader, ask.sequence] = _Flow(ask)
+        self._queued.append(self._streamed(flow))
+
+    def _credit_stream(self, ask: Ask) -> None:
+        sequence, goes_on = STREAM_CREDIT.unpack(ask.body)
+        self._outbox.reply(ask.reader, ask.sequence, b"")  # the front paces its batches by their replies
+        flow = self._flows.get((ask.reader, sequence))
+        if flow is not None:
+            flow.credit += 1
+            flow.is_cancelled = not goes_on
+            if flow.is_paused:
+                flow.is_paused = False
+                self._queued.append(self._streamed(flow))
+
+    def _defragment(self, front: Reader, sequence: int) -> None:
+        self._defragment_asks.append((front, sequence))
+        if not self._defragmenting:
+            self._defragmenting = True
+            self._queued.append(self._defragmented())
+
+    def _later(self, ask: Ask, begin: Callable[[], bytes | Reading], took_s: Histogram | None = None) -> None:
+        self._queued.append(self._stepped(ask, begin, took_s))
+
+    def _stepped(self, ask: Ask, begin: Callable[[], bytes | Reading], histogram: Histogram | None) -> Task:
+        front, sequence, op, body, came_s, _, flags = ask
+        while not self._outbox.open(front):
+            yield False
+        started = self._now()
+        try:
+            self._check_again(ask)
+            reading = begin()
+            if isinstance(reading, bytes):  # what it asks for became less meanwhile
+                pieces = [reading]
+            else:
+                rows = SAMPLE_ROWS
+                while (slice_ := reading.pieces(rows)) is None:
+                    if flags & DEFERRABLE and reading.expected_bytes > WHOLE_BYTES:
+                        self._outbox.fail(front, sequence, DEFERRED, "")
+                        return
+                    rows = SLICE_ROWS
+                    yield True
+                pieces = slice_
+        except (ApiError, ReadFailed) as error:
+            self._times.read_alone(came_s, started, Read(op, body, b"", error.status.message))
+            self._outbox.fail(front, sequence, *error.status)
+            return
+        if histogram is not None:
+            histogram.observe(self._now() - started)
+        size_bytes = sum(map(len, pieces))
+        if size_bytes <= WHOLE_BYTES or isinstance(front, bytes):
+            reply = b"".join(pieces)
+            self._times.read_alone(came_s, started, Read(op, body, reply))
+            self._outbox.reply(front, sequence, reply)
+        elif flags & DEFERRABLE:
+            self._outbox.fail(front, sequence, DEFERRED, "")
+        else:
+            self._times.read_alone(came_s, started, Read(op, body, pieces[-1], size_bytes=size_bytes))
+            del reading  # with its view of the database
+            yield from self._in_pieces(front, sequence, pieces, size_bytes)
+
+    def _in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
+        """Sends a large reply piece by piece, and lets go of what is sent."""
+        left = deque(filter(None, pieces))
+        pieces.clear()
+        at = 0
+        while left:
+            piece = left.popleft()
+            if len(piece) > WHOLE_BYTES:
+                half = len(piece) // 2
+                left.extendleft((piece[half:], piece[:half]))
+                continue
+            while not self._outbox.takes_pieces(front):
+                yield False
+            self._outbox.piece(front, sequence, size_bytes, at, piece)
+            at += len(piece)
+            yield True
+
+    def _check_again(self, ask: Ask) -> None:
+        """What waited for its turn reads what is there now, so the rights of now count. Raises ApiError."""
+        if ask.asks:  # else users were off when it came
+            self._machine.check_read(ask.op, ask.asks, ask.body)
+
+    def _streamed(self, flow: _Flow) -> Task:
+        """A RangeStream continues as its client reads."""
+        front, sequence, _, body, _, _, flags = flow.ask
+        try:
+            if flow.stream is None:
+                self._check_again(flow.ask)
+                flow.stream = self._machine.store.begin_range_stream(body, self._max_request_bytes)
+            stream = flow.stream
+            while not stream.done:
+                if flow.is_cancelled:
+                    self._outbox.fail(front, sequence, Code.CANCELLED, "")
+                    break
+                if flags & DEFERRABLE and not flow.credit:
+                    release_at = self._now() + STREAM_VIEW_S
+                    while not flow.credit and self._now() < release_at:
+                        yield False
+                    if flow.credit:
+                        continue
+                    stream.release()
+                    flow.is_paused = True
+                    return
+                if not self._outbox.open(front):
+                    stream.release()
+                    yield False
+                    continue
+                message = stream.step(SLICE_ROWS)
+                if message is None:
+                    yield True
+                elif stream.done:
+                    self._outbox.reply(front, sequence, message)
+                else:
+                    flow.credit -= 1
+                    self._outbox.part(front, sequence, message)
+                    self._outbox.flush()
+                    yield True
+        except (ApiError, ReadFailed) as error:
+            self._outbox.fail(front, sequence, *error.status)
+        del self._flows[front, sequence]
+
+    def _defragmented(self) -> Task:
+        """Defragment: RocksDB rewrites its files in a thread, and everything else goes on (MA18).
+
+        Those that ask meanwhile are answered by the next run: it begins after they asked.
+        """
+        database = self._machine.store.database
+        self._on_defragment(True)
+        while self._defragment_asks:
+            asks = self._defragment_asks
+            self._defragment_asks = []
+            failures: list[str] = []
+
+            def work(failures: list[str] = failures) -> None:
+                try:
+                    database.flush()
+                    database.defragment()
+                except Exception as error:  # the database's own; the client is told
+                    failures.append(describe(error))
+
+            started = self._now()
+            self._figures.defrag_inflight = 1
+            thread = self._run_aside("defragment", work)
+            while thread.is_alive():
+                yield False
+            self._figures.defrag_inflight = 0
+            self._figures.defrag_s.observe(self._now() - started)
+            for front, sequence in asks:
+                if failures:
+                    self._outbox.fail(front, sequence, Code.UNKNOWN, failures[0])
+                else:
+                    self._outbox.reply(front, sequence, b"")
+        self._defragmenting = False
+        self._on_defragment(False)  # before the turn's end, when the replies leave

@@ -1,0 +1,63 @@
+"""A transaction that only reads, worked off in slices: its ranges may be as long as any other."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from kvorum.node.apply.mvcc.keyspace import Keyspace
+from kvorum.node.apply.mvcc.message import Headers, varint
+from kvorum.node.apply.mvcc.ranges import RangeRead
+from kvorum.node.apply.mvcc.sliced_read import Reading
+from kvorum.node.apply.mvcc.txn import plan
+from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
+
+
+class TxnRead(Reading):
+    """A TxnRequest whose branches hold ranges alone, being answered. `rows` estimates the work.
+
+    All its ranges show the moment of creation. `header` is the TxnResponse's.
+    """
+
+    __slots__ = ("_done_bytes", "_parts", "_reads", "rows")
+
+    def __init__(self, keyspace: Keyspace, body: bytes, header: bytes) -> None:
+        """Raises FutureRev and Compacted, of the first range that fails (T19)."""
+        path = plan(keyspace, TxnRequest.FromString(body))
+        inner = Headers.inner(keyspace.revision)
+        self._parts = [header, b"\x10\x01" if path.succeeded else b""]
+        self._reads: deque[RangeRead] = deque()
+        for step in path.steps:
+            assert isinstance(step, RangeRequest), "a transaction that writes was not logged"
+            self._reads.append(RangeRead(keyspace, step, inner))
+        self._done_bytes = 0
+        self.rows = sum(read.rows for read in self._reads)
+
+    @property
+    def expected_bytes(self) -> int:
+        """See Reading."""
+        return self._done_bytes + (self._reads[0].expected_bytes if self._reads else 0)
+
+    @property
+    def scanned_bytes(self) -> int:
+        """As `expected_bytes`, with what the current range reads but does not return."""
+        return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
+
+    def step(self, rows: int) -> bytes | None:
+        """As `Reading.step`: some of one range."""
+        pieces = self.pieces(rows)
+        return None if pieces is None else b"".join(pieces)
+
+    def pieces(self, rows: int) -> list[bytes] | None:
+        """See Reading."""
+        reads = self._reads
+        if reads:
+            response = reads[0].pieces(rows)
+            if response is None:
+                return None
+            reads.popleft()
+            size_bytes = sum(map(len, response))
+            self._done_bytes += size_bytes
+            size = varint(size_bytes)
+            # responses (3): a ResponseOp whose response_range (1) it is
+            self._parts += (b"\x1a" + varint(1 + len(size) + size_bytes) + b"\n" + size, *response)
+        return None if reads else self._parts

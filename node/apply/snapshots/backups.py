@@ -1,0 +1,178 @@
+"""Snapshots for clients: a checkpoint, which a process of its own writes out as a file that fronts then stream.
+
+One is made at a time. Whoever asks meanwhile is answered by the next, which begins after the ask and so holds all that
+the client was told; those who ask together share the file, each under a name that the front removes as it opens it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+from kvorum.node.apply.host.checkpoint_worker import Apart, CheckpointError
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.host.quota import RESERVE_BYTES
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe
+from kvorum.node.apply.snapshots.checkpoint import Checkpointed, make_checkpoint
+from kvorum.node.apply.snapshots.etcd_export import write_backup
+from kvorum.node.links.frames import BACKUP
+from kvorum.node.snapshot_places import BACKUP as NAME
+from kvorum.node.snapshot_places import OUTGOING, Files
+from kvorum.telemetry.log import Logger
+
+Ask = tuple[int, int]
+"""Front, and its number of the ask."""
+
+
+class Measured(Checkpointed, Protocol):
+    """The database."""
+
+    @property
+    def pending(self) -> Mapping[bytes, bytes | None]:
+        """Changes that are executed and not written."""
+
+    @property
+    def size_bytes(self) -> int:
+        """Files and memory together: more than the file takes, which has each key's versions once."""
+
+
+class Writing(Protocol):
+    """A file being written; `Apart` is one."""
+
+    def result(self) -> bytes:
+        """Waits for its end. Raises CheckpointError."""
+
+    def kill(self) -> None:
+        """Ends it at once."""
+
+
+def write_apart(checkpoint: str, path: str) -> Writing:
+    """Begins to write the file."""
+    return Apart("kvorum-backup", write_backup, checkpoint, path)
+
+
+class Backups:
+    """What fronts asked for. `run_aside`, `now` and `free_bytes` are `Host`'s; `took` is told the seconds of each."""
+
+    def __init__(
+        self,
+        database: Measured,
+        snap_path: str,
+        logger: Logger,
+        *,
+        run_aside: Callable[[str, Callable[[], None]], Job],
+        now: Callable[[], float],
+        free_bytes: Callable[[], int],
+        took: Callable[[float], None],
+        write: Callable[[str, str], Writing] = write_apart,
+        files: Files | None = None,
+        on_damage: Callable[[ReadFailed], None] = lambda _error: None,
+    ) -> None:
+        self._on_damage = on_damage
+        self._database = database
+        self._snap_path = snap_path
+        self._logger = logger
+        self._run_aside = run_aside
+        self._now = now
+        self._free_bytes = free_bytes
+        self._took = took
+        self._write = write
+        self._files = files or Files()
+        self._waiting: list[Ask] = []
+        self._asks: list[Ask] = []  # of the run under way
+        self._runs = 0
+        self._job: Job | None = None
+        self._failure = ""  # of the last run
+        self._writing: Writing | None = None
+        self._closed = False
+
+    @property
+    def busy(self) -> bool:
+        """Whether `poll` will have something to do, or to say."""
+        return self._job is not None or bool(self._waiting)
+
+    def ask(self, front: int, number: int) -> None:
+        """A client wants a snapshot; fronts bound how many."""
+        self._waiting.append((front, number))
+
+    def poll(self) -> list[tuple[int, bytes]]:
+        """Fronts, and for each the payload of a BACKUP frame. It never blocks. To be called when all that was executed
+        is written, if the disk takes it: what is asked for begins here."""
+        if self._job is None:
+            self._begin()
+            return []
+        if self._job.is_alive():
+            return []
+        self._job.join()
+        self._job = None
+        answers = [
+            (front, BACKUP.pack(number, not self._failure) + (self._failure or self._place(front, number)).encode())
+            for front, number in self._asks
+        ]
+        self._begin()
+        return answers
+
+    def close(self) -> None:
+        """Gives up what is under way."""
+        self._closed = True
+        if self._writing is not None:
+            self._writing.kill()
+        if self._job is not None:
+            self._job.join()
+            self._job = None
+
+    def _begin(self) -> None:
+        if self._job is None and self._waiting:
+            self._asks, self._waiting = self._waiting, []
+            self._runs += 1
+            self._failure = ""
+            # Clients may have read these. They are written when the disk has room.
+            is_behind = bool(self._database.pending)
+            self._job = self._run_aside("backup", partial(self._make, is_behind))
+
+    def _place(self, front: int, number: int) -> str:
+        return f"{self._snap_path}/{NAME}{front}-{number}"
+
+    def _make(self, is_behind: bool) -> None:
+        """In a thread of its own, which may not raise."""
+        began = self._now()
+        path = f"{self._snap_path}/{NAME}{self._runs}"
+        checkpoint = f"{self._snap_path}/{OUTGOING}{NAME}{self._runs}"
+        try:
+            if is_behind:
+                raise CheckpointError("the last changes wait for room on the disk")
+            self._check_room()
+            make_checkpoint(self._database, checkpoint, self._free_bytes())
+            self._writing = self._write(checkpoint, path)
+            if self._closed:  # just before the line above
+                self._writing.kill()
+            self._writing.result()
+            for ask in self._asks:
+                self._files.link(path, self._place(*ask))
+        except ReadFailed as error:
+            # The checkpoint is about to be removed; its files are links to those of the store.
+            error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
+            self._on_damage(error)
+            self._failure = f"cannot make a snapshot: {describe(error)}"
+        except Exception as error:  # the database names the reason in its text alone
+            self._failure = f"cannot make a snapshot: {error}"
+            if not self._closed:
+                self._logger.error("cannot make a snapshot for a client", error=str(error))
+        else:
+            self._took(self._now() - began)
+        self._writing = None
+        try:
+            self._files.remove(checkpoint)
+            with suppress(FileNotFoundError):
+                self._files.remove_file(path)
+        except OSError as error:
+            self._logger.warn("cannot remove the files of a snapshot", path=path, error=str(error))
+
+    def _check_room(self) -> None:
+        """A file that fills the disk would stop all writes."""
+        free_bytes, size_bytes = self._free_bytes(), self._database.size_bytes
+        if free_bytes < size_bytes + RESERVE_BYTES:
+            raise CheckpointError(f"the disk has {free_bytes} bytes left, and the file may take {size_bytes}")

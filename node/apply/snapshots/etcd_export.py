@@ -1,0 +1,89 @@
+"""The store as a file in the reference's own format, which the tools and servers of all its versions take.
+
+It holds the keys with their history, leases, users, roles and alarms, and how far the store is compacted. What belongs
+to the cluster that it comes from is left out (members, versions, the place in the log): a restored one would begin with
+it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from typing import BinaryIO, Final
+
+from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
+from kvorum.node.apply.mvcc.compaction import Compaction
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.message import varint
+from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, mark
+from kvorum.node.backup.writer import Row, write_database
+from kvorum.node.datadir import FILE_MODE
+
+LEASE_TABLE_END: Final = bytes((LEASE_TABLE[0] + 1,))
+CHECKPOINT_TABLE_END: Final = bytes((CHECKPOINT_TABLE[0] + 1,))
+ALARM_TABLE_END: Final = bytes((ALARM_TABLE[0] + 1,))
+AUTH_TABLE_END: Final = bytes((auth_rows.TABLE[0] + 1,))
+
+SCHEDULED: Final = b"scheduledCompactRev"
+FINISHED: Final = b"finishedCompactRev"
+
+_LEASE_TAGS: Final = (b"\x08", b"\x10", b"\x18")
+"""Fields 1 to 3 of the message StoredLease."""
+
+_READ_BYTES: Final = 1 << 20
+
+
+def write_backup(checkpoint: str, path: str) -> bytes:
+    """Writes a new file at `path`: the store that lies at `checkpoint`, then the SHA-256 of all that. Returns nothing.
+
+    Raises OSError, and what the database raises.
+    """
+    database = Database(checkpoint, read_only=True)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
+    with os.fdopen(fd, "w+b", buffering=_READ_BYTES) as file:
+        write_store(file, database)
+    database.close()
+    return b""
+
+
+def write_store(file: BinaryIO, database: Database) -> None:
+    """Writes the same into an empty file that can seek."""
+    write_database(file, buckets(database))
+    file.seek(0)
+    digest = sha256()
+    while data := file.read(_READ_BYTES):
+        digest.update(data)
+    file.write(digest.digest())
+
+
+def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+    """All that its versions know, by name: their tools do not expect one to be missing."""
+    yield b"alarm", sorted((alarm, b"") for _, alarm in database.committed(ALARM_TABLE, ALARM_TABLE_END))
+    yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
+    yield b"cluster", ()
+    yield b"key", ((row[1:], kv) for row, kv in database.committed(HISTORY, HISTORY_END))
+    yield b"lease", _leases(database)
+    yield b"members", ()
+    yield b"members_removed", ()
+    yield b"meta", _compaction_marks(database)
+
+
+def _leases(database: Database) -> Iterator[Row]:
+    """Their ids; the seconds that each was granted, and those left where a checkpoint has told them."""
+    left_s = {row[1:]: left for row, left in database.committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)}
+    for row, ttl_s in database.committed(LEASE_TABLE, LEASE_TABLE_END):
+        lease_id = row[1:]
+        fields = (lease_id, ttl_s, left_s.get(lease_id, b""))
+        numbers = (varint(int.from_bytes(value, "big")) for value in fields)
+        yield lease_id, b"".join(tag + number for tag, number in zip(_LEASE_TAGS, numbers, strict=True) if any(number))
+
+
+def _compaction_marks(database: Database) -> Iterator[Row]:
+    """A compaction that is under way is finished by whoever opens the file."""
+    compaction = Compaction(database)
+    for name, revision in ((FINISHED, compaction.finished_revision), (SCHEDULED, compaction.compacted_revision)):
+        if revision >= 0:
+            yield name, mark(revision, 0)

@@ -1,0 +1,192 @@
+"""A store made of a file in the reference's own format: the way back from `backup_file`."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Container, Iterable
+from typing import Final, Protocol
+
+from google.protobuf.message import DecodeError
+
+from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor, Database, Position
+from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.mvcc.migration import stored_form
+from kvorum.node.apply.mvcc.pointers import size_of
+from kvorum.node.apply.mvcc.rows import (
+    COMPACTION_FINISHED,
+    COMPACTION_SCHEDULED,
+    CURRENT,
+    CURRENT_END,
+    HISTORY,
+    MARK_BYTES,
+    TOMBSTONE,
+    mark,
+    versions_of,
+)
+from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
+from kvorum.node.backup.page import Damaged
+from kvorum.pb.etcd_log_pb2 import StoredLease
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
+
+Row = tuple[bytes, bytes | None]
+
+_BATCH_ROWS: Final = 3000
+_REVISION_END: Final = 1 << 63
+
+_SCHEDULED: Final = struct.Struct(">q")
+_FINISHED: Final = struct.Struct(">qQ")  # the revision, and how many bytes compactions have freed: here none
+
+
+class Buckets(Protocol):
+    """Rows in etcd's layout; `BackupDatabase` reads them from a file."""
+
+    def rows(self, name: bytes, /) -> Iterable[tuple[bytes, bytes]]:
+        """The rows of a bucket, in order."""
+
+
+class Import:
+    """Fills the empty `database` from `file`; `keep` is then called for the rest."""
+
+    def __init__(self, file: Buckets, database: Database) -> None:
+        self._file = file
+        self._database = database
+        self._attached: dict[bytes, int] = {}  # lease by key
+        self._revision = 1
+        self._row_bytes = 0
+
+    def run(self, bump_revision: int, own_rows: Iterable[Row], cursor: Cursor) -> int:
+        """Takes over all that is in the file, beside `own_rows`; returns the revision.
+
+        `bump_revision` above 0 moves the revision on by so much, and compacts all before it. Raises Damaged for a file
+        that no store can have written, and what the database raises. Only what is complete has a cursor.
+        """
+        database = self._database
+        database.need_format(POINTERS_FORMAT)
+        leases = self._read_leases()
+        rows: list[Row] = []
+        for row, kv in self._file.rows(b"key"):
+            rows += self._rows_of(row, kv, leases)
+            if len(rows) >= _BATCH_ROWS:
+                database.write_apart(rows)
+                rows = []
+        database.write_apart(rows)
+        self._row_bytes += sum(len(row) + size_of(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
+        scheduled, finished = self._read_compaction()
+        self._revision = max(self._revision, scheduled)
+        if bump_revision:
+            self._revision += bump_revision
+            if self._revision >= _REVISION_END:
+                raise ValueError(f"there is no revision {self._revision}")
+            scheduled = self._revision
+            database.write_apart(self._skipped(mark(scheduled, 0)))
+        pending = database.pending
+        if scheduled >= 0:
+            pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)
+        if finished >= 0:
+            pending[COMPACTION_FINISHED] = _FINISHED.pack(finished, 0)
+        for lease_id, lease in leases.items():
+            row = lease_id.to_bytes(8, "big", signed=True)
+            pending[LEASE_TABLE + row] = lease.TTL.to_bytes(8, "big")
+            if 0 < lease.RemainingTTL < lease.TTL:
+                pending[CHECKPOINT_TABLE + row] = lease.RemainingTTL.to_bytes(8, "big")
+        for key, lease_id in self._attached.items():
+            pending[ATTACHED_TABLE + lease_id.to_bytes(8, "big", signed=True) + key] = b""
+        pending.update(self._read_alarms())
+        pending.update(self._read_users())
+        pending.update(own_rows)
+        database.commit(Position(cursor, self._revision, self._row_bytes))
+        database.flush()
+        return self._revision
+
+    def _rows_of(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
+        """What the store keeps of a version: itself, its place among those of its key, and the key as it is now."""
+        revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
+        if len(revision_mark) < MARK_BYTES or revision_mark[8:9] != b"_" or tombstone not in (b"", TOMBSTONE):
+            raise Damaged(f"bucket b'key' has the row {row!r}")
+        revision = int.from_bytes(row[:8], "big")
+        if revision >= _REVISION_END:
+            raise Damaged(f"there is no revision {revision}")
+        self._revision = max(self._revision, revision)
+        if not kv and not tombstone:
+            return self._skipped(row)
+        try:
+            parsed = KeyValue.FromString(kv)
+        except DecodeError as error:
+            raise Damaged(f"row {row!r} is no KeyValue: {error}") from None
+        key = parsed.key
+        if not key or len(kv) < 2 or key_of(kv) != key:
+            raise Damaged(f"row {row!r} has no key, or not at its beginning")
+        version = versions_of(key) + revision_mark
+        self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
+        self._attached.pop(key, None)
+        current: bytes | None = stored_form(HISTORY + revision_mark, kv)
+        if tombstone:
+            current = None
+        elif parsed.lease in leases:
+            self._attached[key] = parsed.lease
+        elif parsed.lease:  # the lease is gone, and the key stays for ever
+            parsed.lease = 0
+            current = parsed.SerializeToString()
+        return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
+
+    def _skipped(self, row: bytes) -> list[Row]:
+        """What a restore that skips revisions leaves at the last of them, so that hashes tell it from others."""
+        version = versions_of(b"") + row
+        self._row_bytes += 1 + len(row) + len(version)
+        return [(HISTORY + row, b""), (version, b"")]
+
+    def _read_leases(self) -> dict[int, StoredLease]:
+        """By id. Each begins anew, with all of its seconds unless a checkpoint says what was left."""
+        leases = {}
+        for row, value in self._file.rows(b"lease"):
+            try:
+                lease = StoredLease.FromString(value)
+            except DecodeError as error:
+                raise Damaged(f"lease {row.hex()} cannot be read: {error}") from None
+            if not lease.ID or lease.TTL <= 0 or row != lease.ID.to_bytes(8, "big", signed=True):
+                raise Damaged(f"lease {row.hex()} has the id {lease.ID:x} and {lease.TTL} s")
+            leases[lease.ID] = lease
+        return leases
+
+    def _read_users(self) -> dict[bytes, bytes]:
+        """No rows if there never were any users or roles."""
+        state, users, roles = (list(self._file.rows(name)) for name in (b"auth", b"authUsers", b"authRoles"))
+        revision = int.from_bytes(dict(state).get(auth_rows.REVISION, b""), "big")
+        if revision <= 1 and not users and not roles:
+            return {}
+        rows = dict(auth_rows.from_backend(state, users, roles))
+        try:
+            Users(rows.items())
+        except (DecodeError, struct.error, ValueError) as error:
+            raise Damaged(f"the users and roles cannot be read: {error}") from None
+        return rows
+
+    def _read_alarms(self) -> list[Row]:
+        """They stay on, under the ids of the members that they concern, until somebody disarms them."""
+        alarms = Alarms([])
+        rows: list[Row] = []
+        for row, _ in self._file.rows(b"alarm"):
+            try:
+                alarm = AlarmMember.FromString(row)
+            except DecodeError as error:
+                raise Damaged(f"alarm {row.hex()} cannot be read: {error}") from None
+            request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
+            rows += alarms.execute(request)[1]
+        return rows
+
+    def _read_compaction(self) -> tuple[int, int]:
+        """The revisions scheduled and finished last, -1 for none."""
+        marks = dict(self._file.rows(b"meta"))
+        found = []
+        for name in (SCHEDULED, FINISHED):
+            value = marks.get(name)
+            if value is not None and len(value) != MARK_BYTES:
+                raise Damaged(f"{name.decode()} has {len(value)} bytes")
+            found.append(-1 if value is None else int.from_bytes(value[:8], "big", signed=True))
+        scheduled, finished = found
+        return max(scheduled, finished), finished

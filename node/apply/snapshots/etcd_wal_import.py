@@ -1,0 +1,180 @@
+"""What the log of a stopped etcd has beyond its database, executed on the store that was made of that database.
+
+Its requests mean what ours mean, and those that it refused are refused here again, for the same reasons. So each is
+executed as one of our own log would be, under the index of its entry. Only rights are those that the release looked at
+which wrote the log: what it did and answered stays done.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum.node.apply.machine.auth.etcd_guard import EtcdGuard
+from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.apply.snapshots.offline import OfflineStore, execute
+from kvorum.node.backup.page import Damaged
+from kvorum.node.links.frames import ENTRY_HEADER, Process
+from kvorum.node.links.requests import Known, Op, pack_batch, pack_record, pack_user
+from kvorum.node.membership import Row
+from kvorum.node.raft.core.messages import EntryType
+from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
+from kvorum.pb.internal_pb2 import ClusterVersion
+
+FRAME_BYTES: Final = 1 << 20
+"""So many bytes of entries are executed and written together."""
+
+LEASE_TTL_MIN_S: Final = 2
+"""What the log names is raised to this, as by a member with the usual timings."""
+
+_NOBODY: Final = 0
+"""The incarnation of the translated requests: no client waits for their responses."""
+
+_OPS: Final = {
+    "put": Op.PUT,
+    "delete_range": Op.DELETE_RANGE,
+    "txn": Op.TXN,
+    "compaction": Op.COMPACT,
+    "lease_grant": Op.LEASE_GRANT,
+    "lease_revoke": Op.LEASE_REVOKE,
+    "lease_checkpoint": Op.LEASE_CHECKPOINT,
+    "alarm": Op.ALARM,
+    "auth_enable": Op.AUTH_ENABLE,
+    "auth_disable": Op.AUTH_DISABLE,
+    "auth_user_add": Op.USER_ADD,
+    "auth_user_delete": Op.USER_DELETE,
+    "auth_user_change_password": Op.USER_CHANGE_PASSWORD,
+    "auth_user_grant_role": Op.USER_GRANT_ROLE,
+    "auth_user_revoke_role": Op.USER_REVOKE_ROLE,
+    "auth_role_add": Op.ROLE_ADD,
+    "auth_role_delete": Op.ROLE_DELETE,
+    "auth_role_grant_permission": Op.ROLE_GRANT_PERMISSION,
+    "auth_role_revoke_permission": Op.ROLE_REVOKE_PERMISSION,
+}
+
+_CHANGES_NOTHING: Final = frozenset(
+    {
+        "range",
+        "authenticate",  # no token outlives a start
+        "auth_status",
+        "auth_user_get",
+        "auth_user_list",
+        "auth_role_get",
+        "auth_role_list",
+        "cluster_version_set",  # these four: of the cluster that the log belongs to
+        "cluster_member_attr_set",
+        "downgrade_info_set",
+        "downgrade_version_test",
+    }
+)
+
+_STRICT_SINCE: Final = (3, 6)
+"""Releases before this one look at fewer rights."""
+
+_UNDECIDED: Final = "3.0.0"
+"""What a cluster of etcd goes by until its members have agreed."""
+
+_VERSION: Final = re.compile(r"(\d{1,9})\.(\d{1,9})\.")
+
+_OLD_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
+
+
+class LogImport:
+    """The store in `database`, whose cursor says which entry of the log it stands at."""
+
+    def __init__(self, database: Database, version: str) -> None:
+        """Nothing else may use the database until `finish`.
+
+        `version` is that of etcd's cluster at the cursor, or empty where it had none yet. Raises Damaged.
+        """
+        offline = OfflineStore(database)
+        self._store, self._users = offline.store, offline.users
+        self._guard = EtcdGuard(self._users, offline.lessor, offline.alarms)
+        self._follow(version or _UNDECIDED)
+        self._machine = offline.machine(guard=self._guard, may_grow=self._guard.may_grow)
+
+    def execute(self, entries: Iterable[LogEntry]) -> None:
+        """Executes entries, which follow the cursor without a gap.
+
+        Raises Damaged for one that no etcd writes, or that this release cannot execute.
+        """
+        parts: list[bytes] = []
+        size = 0
+        for entry in entries:
+            logged = _read(entry)
+            if logged is not None and logged.HasField("cluster_version_set"):
+                self._execute(parts)
+                parts, size = [], 0
+                self._follow(_agreed(logged.cluster_version_set))
+            data = b"" if logged is None else _translate(logged)
+            parts += (ENTRY_HEADER.pack(entry.index, entry.term, EntryType.NORMAL, len(data)), data)
+            size += ENTRY_HEADER.size + len(data)
+            if size > FRAME_BYTES:
+                self._execute(parts)
+                parts, size = [], 0
+        self._execute(parts)
+
+    def _follow(self, version: str) -> None:
+        """What comes next was executed by this release."""
+        found = _VERSION.match(version)
+        if found is None:
+            raise Damaged(f"{version!r} is no version of a cluster")
+        self._guard.is_lax = self._users.takes_any_range = (int(found[1]), int(found[2])) < _STRICT_SINCE
+
+    def _execute(self, parts: list[bytes]) -> None:
+        execute(self._machine, b"".join(parts))
+
+    def finish(self, own_rows: Iterable[Row], cursor: Cursor) -> int:
+        """Writes these rows and the cursor that the store has from now on; returns the revision."""
+        self._store.database.pending.update(own_rows)
+        self._store.commit(cursor)
+        self._store.database.flush()
+        return self._store.revision
+
+
+def _read(entry: LogEntry) -> LoggedRequest | None:
+    """None where an entry asks for nothing that concerns the keys."""
+    if entry.type or not entry.data:  # a change of members, or the first word of a new leader
+        return None
+    try:
+        logged = LoggedRequest.FromString(entry.data)
+        if not logged.old and logged.WhichOneof("request") is not None:
+            return logged
+    except DecodeError:
+        pass
+    _check_old(entry)
+    return None
+
+
+def _agreed(said: bytes) -> str:
+    """The version that the members agreed on. Etcd's message begins as ours does."""
+    try:
+        return ClusterVersion.FromString(said).version
+    except DecodeError:
+        return ""
+
+
+def _translate(logged: LoggedRequest) -> bytes:
+    """The data of our own entry that does the same."""
+    name = logged.WhichOneof("request")
+    if name is None or name in _CHANGES_NOTHING:
+        return b""
+    request: Message = getattr(logged, name)
+    if name == "lease_grant":
+        logged.lease_grant.TTL = max(logged.lease_grant.TTL, LEASE_TTL_MIN_S)
+    asker = logged.header
+    user = pack_user(asker.username, asker.auth_revision, Known.CLAIM) if asker.username else b""
+    return pack_batch(Process.FRONT, 0, _NOBODY, 1, [pack_record(_OPS[name], request.SerializeToString(), user)])
+
+
+def _check_old(entry: LogEntry) -> None:
+    """Releases up to 3.5 tell of their members in another form, which concerns none of the keys."""
+    try:
+        if OldRequest.FromString(entry.data).method in _OLD_METHODS:
+            return
+    except DecodeError:
+        pass
+    raise Damaged(f"entry {entry.index} of the log asks for something that this release does not know")

@@ -1,0 +1,166 @@
+"""What each request wants of whoever asks (A21 to A38, A59)."""
+
+import pytest
+
+from kvorum import errors
+from kvorum.errors import ApiError
+from kvorum.node.apply.machine.auth.guard import Guard
+from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.links.requests import Known, Op, pack_user
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.auth_pb2 import Permission
+from kvorum.ranges import FROM_KEY
+from tests.node.apply.mvcc.store import delete_op, put_op, range_op, txn_op
+
+READ, WRITE = Permission.READ, Permission.WRITE
+
+
+class Leases:
+    """Lease 1 holds keys that writers may write, lease 2 one more, lease 3 none."""
+
+    def __init__(self):
+        self.attached = {1: [b"w1", b"w2"], 2: [b"w1", b"x"], 3: []}
+
+    def keys_of(self, lease_id):
+        return self.attached.get(lease_id, ())
+
+    def has_keys_within(self, lease_id, ranges):
+        return ranges.hold_all(self.keys_of(lease_id))
+
+    def leases(self):
+        return list(self.attached)
+
+
+@pytest.fixture(scope="module")
+def guard():
+    """ann may read r to s and write w to x."""
+    users = Users([])
+    for request in (
+        *(rpc.AuthUserAddRequest(name=name) for name in ("root", "ann", "bob")),
+        rpc.AuthUserGrantRoleRequest(user="root", role="root"),
+        *(rpc.AuthRoleAddRequest(name=name) for name in ("mine", "other")),
+        rpc.AuthRoleGrantPermissionRequest(name="mine", perm=Permission(permType=READ, key=b"r", range_end=b"s")),
+        rpc.AuthRoleGrantPermissionRequest(name="mine", perm=Permission(permType=WRITE, key=b"w", range_end=b"x")),
+        rpc.AuthUserGrantRoleRequest(user="ann", role="mine"),
+        rpc.AuthEnableRequest(),
+    ):
+        users.execute(request)
+    return Guard(users, Leases())
+
+
+def answer(guard, op, request, name="ann"):
+    asks = pack_user(name, 0, Known.CERTIFICATE) if name else b""
+    try:
+        guard.check(op, asks, request.SerializeToString())
+    except ApiError as error:
+        return error.status
+    return None
+
+
+def compare(key, end=b""):
+    return rpc.Compare(key=key, range_end=end, target=rpc.Compare.VERSION)
+
+
+YES = [
+    (Op.RANGE, rpc.RangeRequest(key=b"r")),
+    (Op.RANGE, rpc.RangeRequest(key=b"r1", range_end=b"s", limit=1)),
+    (Op.MAY_READ, rpc.RangeRequest(key=b"r", range_end=b"s")),
+    (Op.PUT, rpc.PutRequest(key=b"w")),
+    (Op.PUT, rpc.PutRequest(key=b"w", lease=1)),
+    (Op.PUT, rpc.PutRequest(key=b"w", lease=99)),
+    (Op.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"w", range_end=b"x")),
+    (Op.TXN, txn_op([put_op(b"w", b"")], [range_op(b"r")], [compare(b"r")]).request_txn),
+    (Op.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7)),
+    (Op.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=1)),
+    (Op.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=99)),
+    (Op.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=1)),
+    (Op.LEASE_TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=2)),
+    (Op.LEASE_TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=3, keys=True)),
+    (Op.MEMBER_LIST, rpc.MemberListRequest()),
+    (Op.ALARM, rpc.AlarmRequest()),
+    (Op.IS_USER, rpc.StatusRequest()),
+    (Op.USER_GET, rpc.AuthUserGetRequest(name="ann")),
+    (Op.ROLE_GET, rpc.AuthRoleGetRequest(role="mine")),
+]
+NO = [
+    (Op.RANGE, rpc.RangeRequest(key=b"w")),
+    (Op.RANGE, rpc.RangeRequest(key=b"r", range_end=b"t")),
+    (Op.RANGE, rpc.RangeRequest(key=b"r", range_end=FROM_KEY)),
+    (Op.RANGE_STREAM, rpc.RangeRequest(key=b"w")),
+    (Op.MAY_READ, rpc.RangeRequest(key=b"\0", range_end=FROM_KEY)),
+    (Op.PUT, rpc.PutRequest(key=b"r")),
+    (Op.PUT, rpc.PutRequest(key=b"w", prev_kv=True)),
+    (Op.PUT, rpc.PutRequest(key=b"w", lease=2)),
+    (Op.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"w", range_end=b"y")),
+    (Op.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"w", prev_kv=True)),
+    (Op.TXN, txn_op([], [], [compare(b"w")]).request_txn),
+    (Op.TXN, txn_op([], [put_op(b"x", b"")]).request_txn),
+    (Op.TXN, txn_op([], [txn_op([delete_op(b"x")])]).request_txn),
+    (Op.TXN_READ, txn_op([range_op(b"w")]).request_txn),
+    (Op.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=2)),
+    (Op.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=2)),
+    (Op.LEASE_TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=1, keys=True)),
+    (Op.LEASE_LEASES, rpc.LeaseLeasesRequest()),
+    (Op.COMPACT, rpc.CompactionRequest()),
+    (Op.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE)),
+    (Op.HASH_KV, rpc.HashKVRequest()),
+    (Op.DEFRAGMENT, rpc.DefragmentRequest()),
+    (Op.DOWNGRADE, rpc.DowngradeRequest()),
+    (Op.DOWNGRADE_VALIDATE, rpc.DowngradeRequest()),
+    (Op.IS_ROOT, rpc.SnapshotRequest()),
+    (Op.AUTH_DISABLE, rpc.AuthDisableRequest()),
+    (Op.USER_ADD, rpc.AuthUserAddRequest()),
+    (Op.USER_LIST, rpc.AuthUserListRequest()),
+    (Op.USER_GET, rpc.AuthUserGetRequest(name="bob")),
+    (Op.ROLE_GET, rpc.AuthRoleGetRequest(role="other")),
+    (Op.ROLE_GET, rpc.AuthRoleGetRequest(role="none")),
+]
+
+
+def names(rows):
+    return [f"{op.name} {' '.join(str(request).split())}" for op, request in rows]
+
+
+@pytest.mark.parametrize(("op", "request_"), YES, ids=names(YES))
+def test_what_ann_may_do_but_not_somebody_without_a_user(guard, op, request_):
+    assert answer(guard, op, request_) is None
+    assert answer(guard, op, request_, name="root") is None
+    assert answer(guard, op, request_, name="") == errors.USER_EMPTY
+
+
+@pytest.mark.parametrize(("op", "request_"), NO, ids=names(NO))
+def test_what_ann_may_not_do_but_root_may(guard, op, request_):
+    assert answer(guard, op, request_) == errors.PERMISSION_DENIED
+    assert answer(guard, op, request_, name="root") is None
+    assert answer(guard, op, request_, name="") == errors.USER_EMPTY
+
+
+@pytest.mark.parametrize(
+    ("op", "request_"),
+    [(Op.TXN_READ, rpc.TxnRequest()), (Op.AUTH_STATUS, rpc.AuthStatusRequest()), (Op.PUBLISH, rpc.StatusRequest())],
+)
+def test_what_needs_no_user(guard, op, request_):
+    """A36, A58."""
+    assert answer(guard, op, request_, name="") is None
+
+
+def test_a_request_that_nobody_has_thought_of_is_for_root(guard):
+    unknown = max(Op) + 1
+    assert answer(guard, unknown, rpc.StatusRequest()) == errors.PERMISSION_DENIED
+    assert answer(guard, unknown, rpc.StatusRequest(), name="") == errors.USER_EMPTY
+    assert answer(guard, unknown, rpc.StatusRequest(), name="root") is None
+
+
+def test_the_fields_come_first(guard):
+    """A59."""
+    assert answer(guard, Op.RANGE, rpc.RangeRequest(), name="") == errors.EMPTY_KEY
+    assert answer(guard, Op.RANGE, rpc.RangeRequest(key=b"x", sort_order=7), name="") == errors.INVALID_SORT_OPTION
+
+
+def test_a_signed_token_of_a_later_revision_does_for_writes_alone(guard):
+    """A14."""
+    asks = pack_user("ann", 1 << 40, Known.CLAIM)
+    guard.check(Op.PUT, asks, rpc.PutRequest(key=b"w").SerializeToString())
+    for op, request in ((Op.RANGE, rpc.RangeRequest(key=b"r")), (Op.TXN_READ, txn_op([range_op(b"r")]).request_txn)):
+        with pytest.raises(ApiError, match=errors.AUTH_OLD_REVISION.message):
+            guard.check(op, asks, request.SerializeToString())

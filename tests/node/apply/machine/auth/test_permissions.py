@@ -1,0 +1,100 @@
+"""What roles grant together, beside a look at every single key."""
+
+from itertools import product
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvorum.node.apply.machine.auth.permissions import Intervals, Rights
+from kvorum.node.apply.machine.lessor import Lessor
+from kvorum.pb.auth_pb2 import Permission
+from kvorum.ranges import FROM_KEY, covers
+
+LETTERS = b"\0abc"
+KEYS = st.lists(st.sampled_from([bytes([letter]) for letter in LETTERS]), min_size=1, max_size=3).map(b"".join)
+RANGES = st.tuples(KEYS, st.just(b"") | st.just(FROM_KEY) | KEYS).filter(
+    lambda r: r[1] in (b"", FROM_KEY) or r[0] < r[1]
+)
+LONG = [bytes(key) for key in product(LETTERS, repeat=4)]
+ALL = sorted({key[:length] for key in LONG for length in range(1, 5)})
+"""Every key of up to four of these letters: between any two ends of ranges lie some."""
+
+
+@given(st.lists(RANGES, max_size=5), RANGES)
+def test_a_range_is_held_when_all_its_keys_are(granted, asked):
+    inside = all(any(covers(*grant, key) for grant in granted) for key in ALL if covers(*asked, key))
+    if asked[1] == FROM_KEY:  # keys beyond these letters count too
+        inside = inside and any(end == FROM_KEY for _, end in granted)
+    assert Intervals(granted).hold(*asked) == inside
+    assert Intervals(granted).bounds_before(asked[0]) % 2 == any(covers(*grant, asked[0]) for grant in granted)
+
+
+@given(st.lists(RANGES, max_size=5), st.sets(KEYS, max_size=6))
+def test_keys_are_held_together_when_each_is(granted, keys):
+    intervals = Intervals(granted)
+    assert intervals.hold_all(keys) == all(intervals.hold(key, b"") for key in keys)
+
+
+@given(
+    st.lists(st.lists(RANGES, max_size=3), min_size=2, max_size=2),
+    st.lists(st.tuples(st.booleans(), KEYS, st.integers(0, 2)), max_size=30),
+)
+def test_the_keys_of_a_lease_are_known_to_be_held_until_another_is_attached(granted, changes):
+    """Whoever asks, and whatever was asked before."""
+    users = [Intervals(ranges) for ranges in granted]
+    lessor, attached = Lessor(), set()
+    lessor.grant(1, 5)
+    for is_there, key, who in changes:
+        if is_there and key not in attached:
+            lessor.attach(key, 1)
+            attached.add(key)
+        elif not is_there and key in attached:
+            lessor.detach(key, 1)
+            attached.remove(key)
+        if who < 2:
+            assert lessor.has_keys_within(1, users[who]) == users[who].hold_all(attached)
+
+
+def test_the_keys_of_a_lease_are_not_looked_at_again():
+    looks = []
+
+    class Watched(Intervals):
+        def hold_all(self, keys):
+            looks.append(len(keys))
+            return super().hold_all(keys)
+
+    everything = Watched([(b"a", b"z")])
+    lessor = Lessor()
+    lessor.grant(1, 5)
+    for key in (b"b", b"c", b"d"):
+        lessor.attach(key, 1)
+        assert lessor.has_keys_within(1, everything)
+    assert looks == [1]
+
+
+def test_kinds_of_permissions():
+    rights = Rights(
+        False,
+        [
+            Permission(permType=Permission.READ, key=b"r"),
+            Permission(permType=Permission.WRITE, key=b"w"),
+            Permission(permType=Permission.READWRITE, key=b"x", range_end=b"z"),
+        ],
+    )
+    assert [rights.may_read(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [True, False, True, True, False]
+    assert [rights.may_write(key) for key in (b"r", b"w", b"x", b"y", b"z")] == [False, True, True, True, False]
+    assert rights.may_read(b"x", b"z")
+    assert not rights.may_read(b"x", FROM_KEY)
+
+
+@pytest.mark.parametrize("end", [b"", b"m", FROM_KEY])
+def test_a_permission_without_a_key_allows_nothing(end):
+    """X27."""
+    rights = Rights(False, [Permission(permType=Permission.READWRITE, range_end=end)])
+    assert not rights.may_read(b"a")
+    assert not rights.may_write(b"a")
+
+
+def test_root_may_do_everything():
+    assert Rights(True, []).may_write(b"\0", FROM_KEY)

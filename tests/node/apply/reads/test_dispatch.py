@@ -1,0 +1,609 @@
+"""Requests that need no log: their checks, their slices, their bounds, and answers that wait."""
+
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum import errors
+from kvorum.errors import Code, Status
+from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.auth.tokens import SimpleTokens
+from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.outbox import Outbox
+from kvorum.node.apply.reads.dispatch import Reads
+from kvorum.node.apply.reads.sliced import MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW, WHOLE_BYTES
+from kvorum.node.apply.timing import Times
+from kvorum.node.links.frames import HEADER_BYTES, Kind, pack, unpack
+from kvorum.node.links.requests import (
+    DEFERRABLE,
+    DEFERRED,
+    FIRST_READ_SEQUENCE,
+    MORE,
+    PIECE,
+    STREAM_CREDIT,
+    Known,
+    Op,
+    pack_read,
+    pack_user,
+)
+from kvorum.node.slow_lines import SlowLines
+from kvorum.pb.auth_pb2 import Permission
+from kvorum.pb.rpc_pb2 import (
+    AuthEnableRequest,
+    AuthRoleAddRequest,
+    AuthRoleGrantPermissionRequest,
+    AuthUserAddRequest,
+    AuthUserGrantRoleRequest,
+    AuthUserRevokeRoleRequest,
+    HashKVRequest,
+    HashKVResponse,
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+    MemberListResponse,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    RangeStreamResponse,
+    TxnRequest,
+    TxnResponse,
+)
+from tests.node.apply.entries import MEMBER, MachineUnderTest, founding, normal
+from tests.node.apply.mvcc.store import put_op, range_op
+from tests.node.apply.shell import FRONT, FakeLinks, MonotonicClock, answers, get, reads
+
+TIMEOUT_S = 7.0
+
+
+def run_aside(name: str, work: Callable[[], None]) -> Job:
+    thread = threading.Thread(target=work, name=name)
+    thread.start()
+    return thread
+
+
+class ReadsUnderTest:
+    """Reads on a machine, with links and a clock in the test's hands."""
+
+    def __init__(self, path: Path) -> None:
+        self.machine = MachineUnderTest(path)
+        self.links = FakeLinks(2)
+        self.clock = MonotonicClock()
+        self.figures = ApplyFigures()
+        self.tokens = SimpleTokens(300)
+        self.outbox = Outbox(self.links.outlet, self.links.send)
+        self.slow: list[dict[str, str]] = []
+        lines = SlowLines(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
+        self.times = Times(lines, self.figures, self.clock)
+        self.leadership = Leadership(MEMBER, self.machine.lessor, 1.0)
+        self.leadership.on_leadership(1, MEMBER, 0, True, self.clock.now_s)
+        self.leadership.on_applied(0, 1, self.clock.now_s)
+        self.reads = Reads(
+            self.machine.machine,
+            self.outbox,
+            self.figures,
+            self.leadership,
+            self.clock,
+            run_aside,
+            max_request_bytes=1 << 20,
+            request_timeout_s=TIMEOUT_S,
+            times=self.times,
+            tokens=self.tokens,
+        )
+
+    def turn(self, slices_s: float = 1.0) -> bool:
+        """One turn of the shell; whether there is more to do at once."""
+        more_reads = self.reads.answer()
+        more_tasks = self.reads.run(self.clock.now_s + slices_s)
+        self.outbox.flush()
+        return more_reads or more_tasks
+
+    def ask(self, *requests: tuple[int, bytes]) -> list[tuple[int, int, bytes]]:
+        """All answers to these reads."""
+        self.reads.on_frame(reads(*requests))
+        while self.turn():
+            pass
+        return self.taken()
+
+    def taken(self, front: int = FRONT) -> list[tuple[int, int, bytes]]:
+        return answers(self.links.take(front, Kind.REPLIES))
+
+    def fill(self, count: int, size: int = 10) -> None:
+        put = self.machine.store.put
+        for number in range(count):
+            put(PutRequest(key=b"k%06d" % number, value=bytes(size)).SerializeToString())
+        self.machine.commit()
+
+
+@pytest.fixture
+def under_test(tmp_path: Path) -> Iterator[ReadsUnderTest]:
+    opened = ReadsUnderTest(tmp_path / "db")
+    yield opened
+    opened.reads.close()
+    opened.machine.close()
+
+
+def refused(status: Status) -> tuple[int, bytes]:
+    return status.code, status.message.encode()
+
+
+EMPTY = refused(errors.EMPTY_KEY)
+UNSORTED = refused(errors.INVALID_SORT_OPTION)
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (b"", EMPTY),
+        (b"\n\0", EMPTY),
+        (b"\n\x008\x01", EMPTY),
+        (b"8\x01", EMPTY),
+        (b"8\x01\n\0", EMPTY),
+        (b"\n\x01a\n\0", EMPTY),
+        (b"\x12\x01b", EMPTY),
+        (b"\n\x01a(\x03", UNSORTED),
+        (b"\n\x01a0\x05", UNSORTED),
+        (b"\n\x00(\x03", EMPTY),
+        (b"\n\x01a(\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", UNSORTED),
+        (b"\n\x01a\x20\x09", refused(errors.FUTURE_REV)),
+    ],
+)
+def test_P7_R1_R2_a_range_is_checked_here(under_test: ReadsUnderTest, body: bytes, expected: tuple[int, bytes]) -> None:
+    ((_, code, text),) = under_test.ask((Op.RANGE, body))
+    assert (code, text) == expected
+
+
+@pytest.mark.parametrize("body", [b"\xff", b"\n\x05a", b"\n\x7f", b"\n"])
+def test_G8_what_is_no_protobuf_is_refused_alone(under_test: ReadsUnderTest, body: bytes) -> None:
+    found = under_test.ask((Op.RANGE, body), get(b"a"))
+    assert [code for _, code, _ in found] == [Code.INTERNAL, 0]
+    assert found[0][2].startswith(b"grpc: error unmarshalling request: ")
+
+
+@pytest.mark.parametrize("options", [{}, {"serializable": True}, {"limit": 1}, {"keys_only": True}])
+@pytest.mark.parametrize("key", [b"a", b"8\x01", b"a8\x01", b"\0", b"k" * 127, b"k" * 128, b"k" * 300])
+def test_the_short_way_for_a_lone_key_answers_as_the_long_one(
+    under_test: ReadsUnderTest, key: bytes, options: dict[str, Any]
+) -> None:
+    under_test.machine.request(PutRequest(key=key, value=b"8\x01"))
+    ((_, code, body),) = under_test.ask(get(key, **options))
+    response = RangeResponse.FromString(body)
+    assert (code, response.count, [kv.key for kv in response.kvs]) == (0, 1, [key])
+
+
+def test_answers_name_their_requests_and_count(under_test: ReadsUnderTest) -> None:
+    under_test.machine.request(PutRequest(key=b"a", value=b"1"))
+    found = under_test.ask(get(b"a"), get(b""), get(b"b"), (Op.MEMBER_LIST, b""))
+    assert [(number, code) for number, code, _ in found] == [(0, 0), (1, Code.INVALID_ARGUMENT), (2, 0), (3, 0)]
+    assert under_test.figures.ranges == 3
+
+
+# slices and bounds
+
+
+def test_a_long_range_runs_in_slices_with_short_ones_between(under_test: ReadsUnderTest) -> None:
+    """Invariant 9."""
+    under_test.fill(5000)
+    under_test.clock.step_s = 0.001
+    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    under_test.turn(0.002)
+    assert under_test.taken() == []
+    under_test.reads.on_frame(reads(get(b"k000001"), first=1))
+    assert under_test.turn(0.002)
+    assert [number for number, _, _ in under_test.taken()] == [1]
+    while under_test.turn(0.002):
+        pass
+    ((_, _, body),) = under_test.taken()
+    assert RangeResponse.FromString(body).count == 5000
+    told = under_test.slow[-1]
+    assert told["request"] == 'key:"k" range_end:"l"'
+    assert told["response"] == f"range_response_count:5000 size:{len(body)}"
+
+
+def pieces_taken(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
+    """What came of the large reply to read 0 since the last look, before which so many bytes had come."""
+    found = b""
+    for data in under_test.links.take(FRONT, Kind.PIECES):
+        sequence, size, at = PIECE.unpack_from(data, HEADER_BYTES)
+        assert (sequence, size) == (FIRST_READ_SEQUENCE, whole)
+        assert at == before + len(found)
+        piece = data[HEADER_BYTES + PIECE.size :]
+        assert len(piece) <= WHOLE_BYTES
+        found += piece
+    return found
+
+
+def test_a_large_reply_travels_in_pieces_with_small_ones_between(under_test: ReadsUnderTest) -> None:
+    under_test.fill(20, size=1_000_000)
+    whole = under_test.machine.store.range(get(b"k", b"l")[1])
+    under_test.links.grant(FRONT, Kind.PIECES, len(whole))
+    under_test.clock.step_s = 0.001
+    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    message = b""
+    between = 0
+    while len(message) < len(whole):
+        under_test.reads.on_frame(reads(get(b"k999999"), first=1))
+        under_test.turn(0.002)
+        message += pieces_taken(under_test, len(whole), len(message))
+        between += len(under_test.taken()) == 1 and 0 < len(message) < len(whole)
+    assert message == whole
+    assert between > 3
+    while under_test.turn():
+        pass
+    assert under_test.reads.long_reads == 0
+
+
+def test_pieces_wait_for_their_own_credit(under_test: ReadsUnderTest) -> None:
+    """What lies in a front's inbox holds up every small reply behind it."""
+    window_bytes = 3 << 20
+    under_test.links = FakeLinks(2, credit_bytes=window_bytes)
+    under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    under_test.fill(20, size=1_000_000)
+    whole = under_test.machine.store.range(get(b"k", b"l")[1])
+    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    message = b""
+    while len(message) < len(whole):
+        while under_test.turn():
+            pass
+        some = pieces_taken(under_test, len(whole), len(message))
+        assert 0 < len(some) <= window_bytes + WHOLE_BYTES
+        message += some
+        assert under_test.ask(get(b"k999999"))
+        under_test.links.grant(FRONT, Kind.PIECES, window_bytes)
+    assert message == whole
+
+
+def test_a_long_range_shows_one_moment(under_test: ReadsUnderTest) -> None:
+    under_test.fill(3000)
+    under_test.clock.step_s = 0.001
+    under_test.reads.on_frame(reads(get(b"k", b"l")))
+    under_test.turn(0.002)
+    before = under_test.machine.store.revision
+    under_test.machine.request(PutRequest(key=b"k", value=b"late"))
+    while under_test.turn(0.002):
+        pass
+    response = RangeResponse.FromString(under_test.taken()[0][2])
+    assert (response.count, len(response.kvs), response.header.revision) == (3000, 3000, before)
+
+
+def test_long_reads_beyond_the_bound_begin_later_and_hold_up_no_short_one(under_test: ReadsUnderTest) -> None:
+    under_test.fill(1500)
+    count = 3 * MAX_TASKS
+    under_test.clock.step_s = 1e-6
+    under_test.reads.on_frame(reads(*[get(b"k", b"l")] * count, get(b"k000001")))
+    under_test.turn(1e-9)
+    assert [number for number, _, _ in under_test.taken()] == [count]
+    most = 0
+    found: list[int] = []
+    while under_test.turn(0.0002):
+        most = max(most, len(under_test.reads._tasks))
+        found += [number for number, _, _ in under_test.taken()]
+    found += [number for number, _, _ in under_test.taken()]
+    assert sorted(found) == list(range(count))
+    assert most <= MAX_TASKS
+    assert under_test.reads.long_reads == 0
+
+
+@pytest.mark.parametrize("op", [Op.RANGE, Op.RANGE_STREAM, Op.TXN_READ])
+def test_A19_a_long_read_has_the_rights_of_the_moment_when_it_begins(under_test: ReadsUnderTest, op: int) -> None:
+    """While it waited the user lost a role, and then somebody wrote what he must not see."""
+    under_test.fill(1500)
+    users = under_test.machine.users
+    for change in (
+        *(AuthUserAddRequest(name=name) for name in ("root", "ann")),
+        AuthUserGrantRoleRequest(user="root", role="root"),
+        AuthRoleAddRequest(name="reader"),
+        AuthRoleGrantPermissionRequest(name="reader", perm=Permission(key=b"k", range_end=b"l")),
+        AuthUserGrantRoleRequest(user="ann", role="reader"),
+        AuthEnableRequest(),
+    ):
+        users.execute(change)
+    _, body = get(b"k", b"l")
+    if op == Op.TXN_READ:
+        body = TxnRequest(success=[range_op(b"k", b"l")]).SerializeToString()
+    ann = pack_user("ann", 0, Known.CERTIFICATE)
+    under_test.reads.on_frame(reads((op, body), user=ann))
+    under_test.reads.answer()
+    assert under_test.reads.long_reads == 1
+    users.execute(AuthUserRevokeRoleRequest(name="ann", role="reader"))
+    while under_test.turn():
+        pass
+    assert [(code, text) for _, code, text in under_test.taken()] == [refused(errors.PERMISSION_DENIED)]
+
+
+def test_without_credit_no_long_read_begins(under_test: ReadsUnderTest) -> None:
+    under_test.fill(1500)
+    under_test.links = FakeLinks(2, credit_bytes=1)
+    under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    under_test.reads.on_frame(reads(*[get(b"k", b"l")] * 2000))
+    under_test.reads.answer()
+    under_test.outbox.reply(FRONT, 1, b"takes the credit")
+    under_test.outbox.flush()
+    for _ in range(3):
+        assert not under_test.turn()
+    assert under_test.outbox._waiting[FRONT] == []
+    assert under_test.reads.long_reads == 2000
+    under_test.links.grant(FRONT, Kind.REPLIES, 1 << 40)
+    while under_test.turn():
+        pass
+    assert len(under_test.taken()) == 2001
+
+
+def test_the_reads_of_a_turn_have_their_time_and_the_rest_goes_on_in_the_next(under_test: ReadsUnderTest) -> None:
+    under_test.clock.step_s = 0.001  # for each look at the clock, so 16 ranges seem to take a millisecond
+    under_test.reads.on_frame(reads(*[get(b"a")] * 200))
+    turns = 1
+    found: list[int] = []
+    while under_test.turn():
+        batch = [number for number, _, _ in under_test.taken()]
+        assert 16 <= len(batch) <= 100
+        found += batch
+        turns += 1
+    found += [number for number, _, _ in under_test.taken()]
+    assert found == list(range(200))
+    assert turns > 2
+
+
+def test_without_credit_reads_wait_and_are_answered_in_order(under_test: ReadsUnderTest) -> None:
+    under_test.links = FakeLinks(2, credit_bytes=1)
+    under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    for number in range(4):
+        under_test.reads.on_frame(reads(get(b"a"), first=number))
+    other = reads(get(b"a"), first=9, front=FRONT + 1)
+    under_test.turn()
+    assert [number for number, _, _ in under_test.taken()] == [0, 1, 2, 3], "one frame passes with any credit"
+    for number in range(4, 6):
+        under_test.reads.on_frame(reads(get(b"a"), first=number))
+    under_test.reads.on_frame(other)
+    assert not under_test.turn(), "a front without credit is no reason to turn at once"
+    assert under_test.taken() == []
+    assert [number for number, _, _ in under_test.taken(FRONT + 1)] == [9]
+    under_test.links.grant(FRONT, Kind.REPLIES, 1000)
+    under_test.turn()
+    assert [number for number, _, _ in under_test.taken()] == [4, 5]
+
+
+# the other kinds
+
+
+@pytest.mark.parametrize("count", [3, 2500])
+def test_a_transaction_of_ranges_is_worked_off_in_slices_and_equals_the_store_s(
+    under_test: ReadsUnderTest, count: int
+) -> None:
+    under_test.fill(count)
+    past = count // 2 + 1
+    ranges = [
+        range_op(b"k", b"l"),
+        range_op(b"k", b"l", limit=5, sort_order=RangeRequest.DESCEND),
+        range_op(b"k", b"\0", keys_only=True),
+        range_op(b"k", b"l", revision=past),
+        range_op(b"k", b"l", count_only=True),
+        range_op(b"nothing"),
+    ]
+    for body in (TxnRequest(success=ranges), TxnRequest(failure=ranges), TxnRequest()):
+        request = body.SerializeToString()
+        expected = TxnResponse.FromString(under_test.machine.store.txn(request))
+        under_test.clock.step_s = 0.0005
+        ((_, code, found),) = under_test.ask((Op.TXN_READ, request))
+        assert code == 0
+        assert TxnResponse.FromString(found) == expected
+
+
+def test_T19_a_transaction_of_ranges_fails_as_a_whole(under_test: ReadsUnderTest) -> None:
+    under_test.fill(3)
+    request = TxnRequest(success=[range_op(b"k"), range_op(b"k", revision=99)])
+    ((_, code, text),) = under_test.ask((Op.TXN_READ, request.SerializeToString()))
+    assert (code, text) == refused(errors.FUTURE_REV)
+
+
+def test_a_range_stream_goes_on_as_its_front_takes_it(under_test: ReadsUnderTest) -> None:
+    under_test.fill(200, size=1000)
+    under_test.links = FakeLinks(2, credit_bytes=1)
+    under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
+    request = RangeRequest(key=b"k", range_end=b"l").SerializeToString()
+    under_test.reads.on_frame(reads((Op.RANGE_STREAM, request)))
+    keys: list[bytes] = []
+    codes: list[int] = []
+    for _ in range(100):
+        assert not under_test.turn(), "it waits for credit"
+        found = under_test.taken()
+        codes += [code for _, code, _ in found]
+        for _, _, body in found:
+            keys += [kv.key for kv in RangeStreamResponse.FromString(body).range_response.kvs]
+        if not codes[-1]:
+            break
+        under_test.machine.request(PutRequest(key=b"k%06d" % len(keys), value=b"changed meanwhile"))
+        under_test.links.grant(FRONT, Kind.REPLIES, 1 << 14)
+    assert len(codes) > 4
+    assert codes == [MORE] * (len(codes) - 1) + [0]
+    assert keys == [b"k%06d" % number for number in range(200)]
+
+
+def test_hashes_and_their_errors(under_test: ReadsUnderTest) -> None:
+    under_test.fill(1200)
+    now, at_10, future = under_test.ask(
+        *[(Op.HASH_KV, HashKVRequest(revision=revision).SerializeToString()) for revision in (0, 10, 99999)]
+    )
+    assert HashKVResponse.FromString(now[2]).hash != HashKVResponse.FromString(at_10[2]).hash
+    assert future[1:] == refused(errors.FUTURE_REV)
+    assert under_test.ask((Op.HASH, b""))[0][1] == 0
+
+
+def test_a_defragmentation_serves_all_who_asked_before_it_began(
+    under_test: ReadsUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Meanwhile everything else goes on (MA18). The one that fails is told why."""
+    runs: list[threading.Event] = []
+    failing = [False]
+
+    def defragment() -> None:
+        runs.append(threading.Event())
+        assert runs[-1].wait(10)
+        if failing[0]:
+            raise Exception("IO error: No space left on device")
+
+    monkeypatch.setattr(under_test.machine.store.database, "defragment", defragment)
+
+    def run_until(runs_begun: int) -> None:
+        while len(runs) < runs_begun:
+            under_test.turn(0.0)
+            under_test.reads.run(under_test.clock.now_s + 1)
+
+    under_test.reads.on_frame(reads((Op.DEFRAGMENT, b"")))
+    run_until(1)
+    under_test.reads.on_frame(reads((Op.DEFRAGMENT, b""), (Op.DEFRAGMENT, b""), get(b"a"), first=1))
+    under_test.turn()
+    assert [number for number, _, _ in under_test.taken()] == [3]
+    assert under_test.figures.defrag_inflight == 1
+    runs[0].set()
+    run_until(2)
+    under_test.turn()
+    assert under_test.taken() == [(0, 0, b"")]
+    failing[0] = True
+    runs[1].set()
+    while under_test.reads.long_reads:
+        under_test.turn()
+    assert under_test.taken() == [
+        (n, Code.UNKNOWN, b"cannot write to the store: IO error: No space left on device") for n in (1, 2)
+    ]
+    assert (len(runs), under_test.figures.defrag_inflight) == (2, 0)
+
+
+def keep_alive(lease_id: int) -> tuple[int, bytes]:
+    return Op.LEASE_KEEP_ALIVE, LeaseKeepAliveRequest(ID=lease_id).SerializeToString()
+
+
+@pytest.fixture
+def expired(under_test: ReadsUnderTest) -> ReadsUnderTest:
+    """Lease 5, of 2 s, is over, and its revoke is proposed."""
+    machine, clock = under_test.machine, under_test.clock
+    machine.lessor.promote(clock.now_s, extend_s=1.0)
+    machine.request(LeaseGrantRequest(ID=5, TTL=2))
+    for _ in range(8):
+        machine.lessor.turn(clock.now_s)
+        clock.now_s += 0.5
+    assert machine.lessor.expired(clock.now_s) == [5]
+    return under_test
+
+
+def test_L7_L8_L14_leases_are_renewed_and_told(under_test: ReadsUnderTest) -> None:
+    under_test.machine.lessor.promote(under_test.clock.now_s, extend_s=1.0)
+    under_test.machine.request(LeaseGrantRequest(ID=5, TTL=60))
+    asked = LeaseTimeToLiveRequest(ID=5).SerializeToString()
+    known, unknown, left = under_test.ask(keep_alive(5), keep_alive(6), (Op.LEASE_TIME_TO_LIVE, asked))
+    response = LeaseKeepAliveResponse.FromString(known[2])
+    assert (response.ID, response.TTL, response.header.revision) == (5, 60, 1)
+    assert LeaseKeepAliveResponse.FromString(unknown[2]).TTL == 0
+    assert LeaseTimeToLiveResponse.FromString(left[2]).TTL == 59
+
+
+def test_L9_a_keep_alive_waits_for_the_revoke_that_is_under_way(expired: ReadsUnderTest) -> None:
+    assert expired.ask(keep_alive(5)) == []
+    expired.reads.leases.retry()
+    assert expired.ask() == []
+    expired.machine.request(LeaseRevokeRequest(ID=5))
+    expired.reads.leases.retry()
+    ((_, code, body),) = expired.ask()
+    response = LeaseKeepAliveResponse.FromString(body)
+    assert (code, response.ID, response.TTL) == (0, 5, 0)
+
+
+def test_keep_alives_of_a_revoke_that_is_never_decided_do_not_pile_up(expired: ReadsUnderTest) -> None:
+    """As when the log is full: the front gives up after the request timeout, and its client asks again."""
+    assert expired.ask(keep_alive(5)) == []
+    expired.clock.now_s += TIMEOUT_S / 2
+    expired.reads.leases.retry()
+    assert expired.ask() == []
+    expired.clock.now_s += TIMEOUT_S
+    expired.reads.leases.retry()
+    assert [(code, text) for _, code, text in expired.ask()] == [refused(errors.TIMEOUT)]
+    expired.reads.leases.retry()
+    assert expired.ask() == []
+
+
+def test_M6_members(under_test: ReadsUnderTest) -> None:
+    under_test.machine.execute(founding(), normal())
+    ((_, code, body),) = under_test.ask((Op.MEMBER_LIST, b""))
+    assert code == 0
+    assert [member.name for member in MemberListResponse.FromString(body).members] == ["m1"]
+
+
+def test_a_read_of_an_unknown_kind_stops_the_process(under_test: ReadsUnderTest) -> None:
+    under_test.reads.on_frame(reads((99, b"")))
+    with pytest.raises(AssertionError, match="kind 99"):
+        under_test.turn()
+
+
+def test_a_transaction_that_writes_cannot_come_past_the_log(under_test: ReadsUnderTest) -> None:
+    under_test.reads.on_frame(reads((Op.TXN_READ, TxnRequest(success=[put_op(b"a")]).SerializeToString())))
+    with pytest.raises(AssertionError, match="was not logged"):
+        under_test.turn()
+
+
+def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(under_test: ReadsUnderTest) -> None:
+    under_test.fill(1000)
+    sequence = FIRST_READ_SEQUENCE + 9
+    read = pack_read(Op.RANGE_STREAM, sequence, get(b"k", b"l")[1], DEFERRABLE)
+    under_test.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+    under_test.turn()
+    under_test.clock.now_s += 2 * STREAM_VIEW_S
+    under_test.turn()
+    assert [code for _, code, _ in under_test.taken()] == [MORE] * STREAM_WINDOW
+    assert under_test.reads.long_reads == 0
+    for goes_on, code in ((True, MORE), (False, Code.CANCELLED)):
+        replies = under_test.ask((Op.STREAM_CREDIT, STREAM_CREDIT.pack(sequence, goes_on)))
+        assert [reply[:2] for reply in replies] == [(0, 0), (9, code)]
+    assert under_test.reads.long_reads == 0
+
+
+@pytest.fixture
+def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
+    """A small value at "j", and 20 of 512 KiB after it."""
+    under_test.machine.store.put(PutRequest(key=b"j").SerializeToString())
+    under_test.fill(20, WHOLE_BYTES // 4)
+    return under_test
+
+
+def test_a_range_is_deferred_by_the_size_of_its_reply(large_values: ReadsUnderTest) -> None:
+    for request, code in (
+        (RangeRequest(key=b"k", range_end=b"l", limit=16), DEFERRED),
+        (RangeRequest(key=b"j", range_end=b"l"), DEFERRED),
+        (RangeRequest(key=b"k", range_end=b"l", keys_only=True), 0),
+        (RangeRequest(key=b"k", range_end=b"l", min_mod_revision=1000), 0),
+    ):
+        read = pack_read(Op.RANGE, FIRST_READ_SEQUENCE, request.SerializeToString(), DEFERRABLE)
+        large_values.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+        large_values.turn()
+        assert [reply[1] for reply in large_values.taken()] == [code], request
+
+
+def test_a_turn_of_gets_ends_at_its_bytes(large_values: ReadsUnderTest) -> None:
+    for _ in range(2):
+        large_values.reads.on_frame(reads(*[get(b"k000000")] * 3))
+    for count in (4, 2):
+        large_values.turn()
+        assert len(large_values.taken()) == count
+
+
+def test_a_stream_of_large_values_has_bounded_messages(large_values: ReadsUnderTest) -> None:
+    messages = [reply[2] for reply in large_values.ask((Op.RANGE_STREAM, get(b"k", b"l")[1]))]
+    assert max(map(len, messages)) < 4 << 20
+    assert sum(len(RangeStreamResponse.FromString(one).range_response.kvs) for one in messages) == 20
+
+
+def test_a_stream_that_is_released_within_a_message_repeats_no_key(large_values: ReadsUnderTest) -> None:
+    request = RangeRequest(key=b"k", range_end=b"l", limit=3, keys_only=True).SerializeToString()
+    stream = large_values.machine.store.begin_range_stream(request, 1 << 20)
+    assert stream.step(1) is None
+    stream.release()
+    while (message := stream.step(1)) is None:
+        pass
+    assert [kv.key for kv in RangeStreamResponse.FromString(message).range_response.kvs] == [
+        b"k%06d" % n for n in range(3)
+    ]

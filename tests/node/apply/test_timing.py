@@ -1,0 +1,181 @@
+"""P20 and the histograms of apply: what is timed by itself, what by the batch, and what is told of slow requests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+
+from kvorum import errors
+from kvorum.errors import ApiError
+from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.timing import Read, Times
+from kvorum.node.links.requests import Op
+from kvorum.node.slow_lines import SlowLines
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from tests.node.apply.entries import batch, normal
+from tests.node.apply.reads.test_dispatch import ReadsUnderTest
+from tests.node.apply.shell import get, reads
+from tests.node.apply.turns import ApplyUnderTest
+
+APPLY = "etcd_server_apply_duration_seconds"
+RANGE = "etcd_server_range_duration_seconds"
+REQUEST = "etcd_server_request_duration_seconds"
+
+
+class Harness:
+    """Times with a limit of 100 ms, and a clock in the test's hands."""
+
+    def __init__(self) -> None:
+        self.now = 1000.0
+        self.lines: list[dict[str, str]] = []
+        self.figures = ApplyFigures()
+        lines = SlowLines(self._warn, 0.1, unix_s=lambda: self.now)
+        self.times = Times(lines, self.figures, lambda: self.now)
+
+    def _warn(self, message: str, **fields: Any) -> None:
+        assert message == "apply request took too long"
+        self.lines.append(fields)
+
+    def counted(self, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
+        """Observations and their sum by the values of the series' labels."""
+        return counted(self.times, name)
+
+    def execute(self, op: int, request: Message, took_s: float) -> None:
+        def handler(_body: bytes) -> bytes:
+            self.now += took_s
+            return b"reply"
+
+        assert self.times.apart(op, handler)(request.SerializeToString()) == b"reply"
+
+
+def counted(times: Times, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
+    figures = times.snapshot()[name]
+    return {tuple(values): (figure["count"], round(figure["sum"], 6)) for values, figure in figures}
+
+
+def test_puts_share_what_the_others_leave_of_a_slice() -> None:
+    h = Harness()
+    h.execute(Op.DELETE_RANGE, DeleteRangeRequest(key=b"a"), 0.002)
+    h.execute(Op.TXN, TxnRequest(), 0.001)
+    h.times.executed(0.005, 6, {Op.PUT: 1, Op.LEASE_REVOKE: 1})
+    h.times.executed(0.0, 0, {})
+    assert h.counted(APPLY) == {
+        ("v3", "DeleteRange", "true"): (1, 0.002),
+        ("v3", "Txn", "true"): (1, 0.001),
+        ("v3", "Put", "false"): (1, 0.0005),
+        ("v3", "LeaseRevoke", "false"): (1, 0.0005),
+        ("v3", "Put", "true"): (2, 0.001),
+    }
+    assert h.lines == []
+
+
+def test_a_slow_request_is_told_with_its_name() -> None:
+    h = Harness()
+    h.execute(Op.DELETE_RANGE, DeleteRangeRequest(key=b"a", range_end=b"b"), 0.1001)
+    h.execute(Op.MEMBER_REMOVE, PutRequest(), 0.2)
+    h.execute(Op.TXN, TxnRequest(), 0.099)
+    assert h.lines == [
+        {
+            "took": "100.1ms",
+            "expected-duration": "100ms",
+            "prefix": "",
+            "request": 'delete_range:<key:"a" range_end:"b">',
+            "response": "size:5",
+        },
+        {
+            "took": "200ms",
+            "expected-duration": "100ms",
+            "prefix": "",
+            "request": "member_remove",
+            "response": "size:5",
+        },
+    ]
+    h.lines.clear()
+    h.times.executed(0.4, 5, {})
+    h.times.executed(0.5, 5, {})
+    assert [(line["took"], line["request"]) for line in h.lines] == [("500ms", "put: 5 together")]
+    assert h.figures.slow_applies == 3
+
+
+def test_a_handler_that_fails_is_left_to_the_slice() -> None:
+    h = Harness()
+
+    def handler(_body: bytes) -> bytes:
+        raise ApiError(errors.LEASE_NOT_FOUND)
+
+    with pytest.raises(ApiError):
+        h.times.apart(Op.LEASE_REVOKE, handler)(b"")
+    assert h.counted(APPLY) == {}
+
+
+def test_short_reads_share_their_time_and_each_waited_for_itself() -> None:
+    h = Harness()
+    came_s, began_s = h.now - 0.05, h.now - 0.01
+    assert not h.times.read_together(came_s, began_s, 10, 2, {Op.RANGE: 3, Op.TXN_READ: 2})
+    assert h.counted(RANGE) == {("false",): (3, 0.003), ("true",): (5, 0.005)}
+    assert h.counted(REQUEST) == {
+        ("Range", "false"): (3, 0.15),
+        ("Range", "true"): (5, 0.25),
+        ("ReadonlyTxn", "false"): (2, 0.1),
+    }
+    assert h.times.read_together(h.now - 0.2, began_s, 3, 0, {})
+    assert h.figures.slow_applies == 3
+
+
+def test_slow_reads_are_told_as_the_reference_does() -> None:
+    h = Harness()
+    header = b"\n\x02\x18\x07"
+    reply = header + b"\x12\x03\n\x01a" + b" \x01"
+    request = RangeRequest(key=b"a").SerializeToString()
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.RANGE, request, reply))
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.RANGE, request, b"", "compacted"))
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.HASH_KV, b"", header))
+    h.times.read_alone(h.now - 0.09, h.now - 0.09, Read(Op.TXN_READ, b"", header))
+    common = {"took": "300ms", "expected-duration": "100ms"}
+    assert h.lines == [
+        common
+        | {"prefix": "read-only range ", "request": 'key:"a"', "response": f"range_response_count:1 size:{len(reply)}"},
+        common | {"prefix": "read-only range ", "request": 'key:"a"', "response": "", "error": "compacted"},
+        common | {"prefix": "read-only hash_kv ", "request": "", "response": "size:4"},
+    ]
+    assert h.counted(RANGE) == {("true",): (1, 0.1), ("false",): (1, 0.1)}
+
+
+def test_reads_that_waited_for_their_read_index_are_slow(tmp_path: Path) -> None:
+    under_test = ReadsUnderTest(tmp_path / "db")
+    under_test.leadership.on_leadership(2, 99, 0, False, under_test.clock.now_s)  # another member leads
+    under_test.reads.on_frame(reads(get(b"a"), get(b"b", serializable=True), get(b"", serializable=True)))
+    under_test.turn()
+    assert under_test.slow == []
+    number = under_test.reads.read_index.ask(under_test.clock.now_s)
+    assert number is not None
+    under_test.clock.now_s += 2
+    under_test.reads.read_index.on_index(number, 0)
+    under_test.reads.release(under_test.reads.read_index.ready(0))
+    under_test.turn()
+    assert [(line["took"], line["request"]) for line in under_test.slow] == [("2s", 'key:"a"')]
+    assert counted(under_test.times, REQUEST) == {
+        ("Range", "true"): (2, 2.0),
+        ("Range", "false"): (1, 0.0),
+    }
+    under_test.reads.close()
+    under_test.machine.close()
+
+
+def test_apply_gives_the_series(tmp_path: Path) -> None:
+    apply = ApplyUnderTest(tmp_path)
+    apply.lead()
+    before = counted(apply.apply._times, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
+    requests = [PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"), PutRequest(key=b"b", lease=7), PutRequest(key=b"c")]
+    apply.turn(apply.entries(normal(batch(*requests))))
+    apply.turn(reads(get(b"a")))
+    found = counted(apply.apply._times, APPLY)
+    assert found["v3", "Put", "true"][0] == before + 2
+    assert (found["v3", "DeleteRange", "true"][0], found["v3", "Put", "false"][0]) == (1, 1)
+    metrics = apply.state()["metrics"]
+    assert metrics["etcd_mvcc_db_open_read_transactions"] == 0
+    assert {APPLY, RANGE, REQUEST} <= metrics.keys()
+    apply.close()
