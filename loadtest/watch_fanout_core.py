@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from kvorum.node.apply.event_feed import Feed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
-from kvorum.node.front.calls import Calls
+from kvorum.node.front.dispatch.calls import Calls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService

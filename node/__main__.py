@@ -94,7 +94,7 @@ def _run_member(
     try:
         tls.prepare(config, log)
         if config.auth_tokens.kind is TokenKind.JWT:
-            from kvorum.node.front.signed_tokens import check_keys  # its library is large, and few have use for it
+            from kvorum.node.front.auth.jwt_tokens import check_keys  # its library is large, and few have use for it
 
             check_keys(config.auth_tokens, log)
         bound = listeners.bind(listeners.wanted(config), config.socket_reuse_port)

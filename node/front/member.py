@@ -8,7 +8,7 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
-from kvorum.node.front.calls import Calls, Sink
+from kvorum.node.front.dispatch.calls import Calls, Sink
 from kvorum.node.links.requests import MAX_NAME_BYTES, Known, Op, pack_refused, pack_user
 from kvorum.wire.routes import CancelReason
 
@@ -61,7 +61,7 @@ MAX_SEEN: Final = 1000
 
 
 class Owners(Protocol):
-    """Whose tokens are: see `kvorum.node.front.tokens`."""
+    """Whose tokens are: see `kvorum.node.front.auth.tokens`."""
 
     epoch: int
 

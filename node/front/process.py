@@ -17,25 +17,25 @@ from kvorum.json.gateway import JsonGateway
 from kvorum.node.config import AuthTokens, MetricsDetail, TokenKind
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
-from kvorum.node.front import auth, cluster, health, kv, lease, maintenance
-from kvorum.node.front.announcement import Announcement
-from kvorum.node.front.calls import Calls
+from kvorum.node.front.auth.passwords import PasswordProcess, Passwords
+from kvorum.node.front.auth.tokens import MemberTokens, NoTokens, Tokens
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.data_checks import DataChecks, MemberHashes, raises_corrupt
-from kvorum.node.front.handling_times import HandlingTimes, told_when_slow
-from kvorum.node.front.leaders import Leaders
-from kvorum.node.front.locks import Locks
-from kvorum.node.front.login import Logins
+from kvorum.node.front.corruption_checks import DataChecks, MemberHashes, raises_corrupt
+from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.front.dispatch.slow_log import SlowCalls
+from kvorum.node.front.grpc_latency import HandlingTimes, told_when_slow
+from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.health_checks import HealthChecks
+from kvorum.node.front.http.http_pages import ClientHttp, MetricsHttp, Pages
+from kvorum.node.front.http.metrics import client_request_figures, grpc_figures, stream_failure_figures
+from kvorum.node.front.http.view import MemberPages
+from kvorum.node.front.leader_history import Leaders
 from kvorum.node.front.member import Limits, Member, guarded
-from kvorum.node.front.pages.access import Access
-from kvorum.node.front.pages.health_checks import HealthChecks
-from kvorum.node.front.pages.http_pages import ClientHttp, MetricsHttp, Pages
-from kvorum.node.front.pages.metrics import client_request_figures, grpc_figures, stream_failure_figures
-from kvorum.node.front.pages.view import MemberPages
-from kvorum.node.front.passwords import PasswordProcess, Passwords
-from kvorum.node.front.slow_calls import SlowCalls
-from kvorum.node.front.snapshots import Snapshots
-from kvorum.node.front.tokens import MemberTokens, NoTokens, Tokens
+from kvorum.node.front.publish import Announcement
+from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance
+from kvorum.node.front.services.auth import Logins
+from kvorum.node.front.services.locks import Locks
+from kvorum.node.front.services.snapshots import Snapshots
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
@@ -444,7 +444,10 @@ def tokens_of(settings: AuthTokens, calls: Calls, loop: asyncio.AbstractEventLoo
         return MemberTokens(calls, loop.call_later, settings.ttl_s)
     if settings.kind is TokenKind.NONE:
         return NoTokens(calls)
-    from kvorum.node.front.signed_tokens import SignedTokens, load_keys  # its library is large, and few have use for it
+    from kvorum.node.front.auth.jwt_tokens import (  # its library is large, and few have use for it
+        SignedTokens,
+        load_keys,
+    )
 
     keys = load_keys(settings)
     return SignedTokens(settings, keys, calls, call_later=loop.call_later, run_aside=run_aside, unix_s=time.time)

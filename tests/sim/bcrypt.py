@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvorum.node.front.passwords import HEAD, Passwords
+from kvorum.node.front.auth.passwords import HEAD, Passwords
 from tests.sim.worker import Worker
 
 SETTINGS = b"$2a$10$"
@@ -22,7 +22,7 @@ class SimulatedBcrypt:
         self.passwords = Passwords(10, self)
 
     def send(self, packet: bytes) -> None:
-        """See `kvorum.node.front.passwords.Worker`."""
+        """See `kvorum.node.front.auth.passwords.Worker`."""
         number, length = HEAD.unpack_from(packet)
         hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
         made = (SETTINGS + password).ljust(HASH_BYTES, b".")

@@ -11,13 +11,13 @@ from typing import Any, Protocol
 
 from kvorum import API_VERSION, errors, methods
 from kvorum.node.config import Config
-from kvorum.node.front import auth, cluster, kv, lease, maintenance
-from kvorum.node.front.announcement import Announcement
-from kvorum.node.front.calls import Calls
-from kvorum.node.front.leaders import Leaders
-from kvorum.node.front.login import Logins
+from kvorum.node.front.auth.tokens import MemberTokens
+from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.front.leader_history import Leaders
 from kvorum.node.front.member import Limits, Member, guarded
-from kvorum.node.front.tokens import MemberTokens
+from kvorum.node.front.publish import Announcement
+from kvorum.node.front.services import auth, cluster, kv, lease, maintenance
+from kvorum.node.front.services.auth import Logins
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process

@@ -14,7 +14,7 @@ from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
 from kvorum.node.apply.reads import sliced
 from kvorum.node.apply.writes import flusher
-from kvorum.node.front import calls
+from kvorum.node.front.dispatch import calls
 from kvorum.node.front.watch import deliveries as watch_deliveries
 from kvorum.node.front.watch import service as front_watch
 from kvorum.node.links import inbox

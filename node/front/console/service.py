@@ -10,10 +10,11 @@ import orjson
 
 from kvorum.errors import Code
 from kvorum.node.config import Config
-from kvorum.node.front.calls import Sink
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
 from kvorum.node.front.console.pages import Console
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.http.member_view import MemberView
 from kvorum.node.front.member import (
     ANYONE,
     BEARER,
@@ -25,7 +26,6 @@ from kvorum.node.front.member import (
     if_allowed,
     permit,
 )
-from kvorum.node.front.pages.member_view import MemberView
 from kvorum.node.links.requests import OWN, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse

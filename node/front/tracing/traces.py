@@ -29,7 +29,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from kvorum import methods
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
-from kvorum.node.front.calls import Sink
+from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import AnyHead, GuardedHandler
 from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans

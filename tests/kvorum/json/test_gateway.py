@@ -10,7 +10,7 @@ from kvorum.errors import Code
 from kvorum.json.call import ASIDE_BYTES, metadata_of
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, PATHS, ROUTES
-from kvorum.node.front.pages.access import Access
+from kvorum.node.front.http.access import Access
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
 from kvorum.runtime.side_thread import RunAside

@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, JsonRoute
-from kvorum.node.front.pages.access import Access
+from kvorum.node.front.http.access import Access
 from loadtest.launcher import Server
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline

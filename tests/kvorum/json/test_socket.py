@@ -12,7 +12,7 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 from kvorum.errors import Code
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.socket import CLOSE_WAIT_S, MOST_UNSENT_BYTES, JsonSocket
-from kvorum.node.front.pages.access import Access
+from kvorum.node.front.http.access import Access
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvorum.node.front.calls import Calls
+from kvorum.node.front.dispatch.calls import Calls
 from kvorum.node.links.frames import Process
 
 

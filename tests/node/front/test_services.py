@@ -6,8 +6,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.node.front import health, kv, lease, maintenance
-from kvorum.node.front.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
 from kvorum.node.front.member import (
     KEEP_ALIVE,
     MAX_CLIENT_VERSIONS,
@@ -18,6 +16,8 @@ from kvorum.node.front.member import (
     Limits,
     Member,
 )
+from kvorum.node.front.services import health, kv, lease, maintenance
+from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, batches
 from kvorum.node.links.state import StateAsks
 from kvorum.pb.health_pb2 import HealthCheckRequest

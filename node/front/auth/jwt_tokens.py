@@ -1,0 +1,182 @@
+"""JSON web tokens: signed by a member, or by whoever has the key, and checked without asking anybody (A14)."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import jwt
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey, EllipticCurvePublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPublicKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
+from cryptography.x509 import load_pem_x509_certificate
+
+from kvorum import errors
+from kvorum.errors import Code, Status
+from kvorum.node.config import AuthTokens
+from kvorum.node.front.auth.tokens import Found, answer_with
+from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.links.requests import MAX_NAME_BYTES, Known, pack_user
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.side_thread import RunAside
+from kvorum.telemetry.log import Logger
+from kvorum.timers import CallLater
+
+VERIFY_ONLY: Final = Status(Code.UNKNOWN, "auth: token signing attempted with verify-only key")
+
+MAX_KNOWN: Final = 10_000
+"""Tokens that need no second look: to check a signature takes 50 us."""
+
+LOOK_AGAIN_S: Final = 3600.0
+
+_NOT_LOOKED_AT: Final[Any] = {f"verify_{claim}": False for claim in ("iat", "aud", "iss", "sub", "jti")}
+
+PrivateKey: TypeAlias = RSAPrivateKey | EllipticCurvePrivateKey | Ed25519PrivateKey
+PublicKey: TypeAlias = RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
+
+_KINDS: Final[dict[str, tuple[type[Any], type[Any]]]] = {
+    "RS": (RSAPrivateKey, RSAPublicKey),
+    "PS": (RSAPrivateKey, RSAPublicKey),
+    "ES": (EllipticCurvePrivateKey, EllipticCurvePublicKey),
+    "Ed": (Ed25519PrivateKey, Ed25519PublicKey),
+}
+"""By the first letters of the method."""
+
+_CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
+
+
+class Keys:
+    """What tokens are signed with, None when this member can only check them, and what they are checked with."""
+
+    def __init__(self, signing: PrivateKey | bytes | None, checking: PublicKey | bytes) -> None:
+        self.signing = signing
+        self.checking = checking
+
+
+warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)  # `check_keys` tells of it, once
+
+
+def check_keys(settings: AuthTokens, log: Logger) -> None:
+    """At the start, before there are fronts. Raises StartFailed."""
+    signing = load_keys(settings).signing
+    if signing is not None:
+        with warnings.catch_warnings(record=True) as found:
+            warnings.simplefilter("always")
+            try:
+                jwt.encode({}, signing, settings.sign_method)
+            except (jwt.PyJWTError, ValueError, TypeError) as error:
+                raise StartFailed(f"auth: cannot use the keys of --auth-token: {error}") from None
+        for warning in found:
+            log.warn("the key of --auth-token is weak", reason=str(warning.message))
+
+
+def load_keys(settings: AuthTokens) -> Keys:
+    """Reads the files that --auth-token names. Raises StartFailed."""
+    method = settings.sign_method
+    if method.startswith("HS"):
+        secret = _read(settings.private_key_file)
+        if not secret:
+            raise StartFailed("auth: missing key data")
+        return Keys(secret, secret)
+    signing: Any = None
+    checking: Any = None
+    private_kind, public_kind = _KINDS[method[:2]]
+    path = settings.private_key_file
+    try:
+        if pem := _read(path):
+            signing = load_pem_private_key(pem, None)
+        path = settings.public_key_file
+        if pem := _read(path):
+            is_certificate = b"-----BEGIN CERTIFICATE-----" in pem
+            checking = load_pem_x509_certificate(pem).public_key() if is_certificate else load_pem_public_key(pem)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise StartFailed(f"auth: cannot use {path}, a key of --auth-token: {error}") from None
+    if signing is None and checking is None:
+        raise StartFailed("auth: missing key data")
+    if not isinstance(signing, private_kind | None) or not isinstance(checking, public_kind | None):
+        raise StartFailed(f"auth: the keys of --auth-token are none for {method}")
+    if signing is not None:
+        if checking is not None and checking != signing.public_key():
+            raise StartFailed("auth: public and private keys don't match")
+        checking = signing.public_key()
+    bits = _CURVE_BITS.get(method)
+    if bits is not None and checking.curve.key_size != bits:
+        raise StartFailed(f"auth: the keys of --auth-token are none for {method}")
+    return Keys(signing, checking)
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes() if path else b""
+    except OSError as error:
+        raise StartFailed(f"auth: invalid auth options: cannot read {path}: {error.strerror}") from None
+
+
+class SignedTokens:
+    """See Tokens. `unix_s` tells the time that tokens end by."""
+
+    def __init__(
+        self,
+        settings: AuthTokens,
+        keys: Keys,
+        calls: Calls,
+        *,
+        call_later: CallLater,
+        run_aside: RunAside,
+        unix_s: Callable[[], float],
+    ) -> None:
+        self._settings = settings
+        self._keys = keys
+        self._calls = calls
+        self._call_later = call_later
+        self._run_aside = run_aside
+        self._unix_s = unix_s
+        self._known: dict[str, bytes] = {}
+        self.epoch = 0
+
+    def find(self, text: str) -> bytes | None:
+        """See Tokens."""
+        return self._known.get(text)
+
+    def ask(self, text: str, done: Found) -> None:
+        """See Tokens. What is wrong with a token is nobody's business."""
+        try:
+            claims = jwt.decode(
+                text, self._keys.checking, algorithms=[self._settings.sign_method], options=_NOT_LOOKED_AT
+            )
+            name, revision = claims["username"], claims["revision"]
+            left_s = claims.get("exp", math.inf) - self._unix_s()
+            if type(name) is not str or type(revision) not in (int, float) or not 0 <= revision < 1 << 64:
+                raise ValueError("of another type")
+            if len(name.encode()) > MAX_NAME_BYTES:
+                raise ValueError("the name of nobody")
+            who = pack_user(name, int(revision), Known.CLAIM)
+        except Exception:  # anybody may have written it, and the library raises more than errors of its own
+            done(errors.INVALID_AUTH_TOKEN)
+            return
+        if len(self._known) < MAX_KNOWN:
+            self._known[text] = who
+            self._call_later(max(0.0, min(left_s, LOOK_AGAIN_S)), partial(self._forget, text))
+        done(who)
+
+    def _forget(self, text: str) -> None:
+        self._known.pop(text, None)
+        self.epoch += 1
+
+    def issue(self, name: str, _hashed: bytes, revision: int, done: Callable[[bytes | Status], None]) -> None:
+        """See Tokens. A change of users since that revision makes the token old at once."""
+        signing = self._keys.signing
+        if signing is None:
+            done(VERIFY_ONLY)
+            return
+        claims = {"username": name, "revision": revision, "exp": int(self._unix_s() + self._settings.ttl_s)}
+        self._run_aside(
+            lambda: jwt.encode(claims, signing, self._settings.sign_method),
+            lambda text: answer_with(text, self._calls, done),
+        )

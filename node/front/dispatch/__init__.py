@@ -1,0 +1,1 @@
+"""Sends requests to the raft and apply processes, and routes their responses back."""

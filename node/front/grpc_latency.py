@@ -1,0 +1,54 @@
+"""The histograms of unary calls that --metrics=extensive adds: they cost each call a clock and an object."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.slow_log import SlowCalls
+from kvorum.node.front.http.metrics import method_labels
+from kvorum.node.front.member import AnyHead, GuardedHandler
+from kvorum.node.links.stats import Figures, Histograms
+from kvorum.wire.observed import ObservedSink
+
+
+class HandlingTimes:
+    """What calls take from their request to their answer, by method; `now` is monotonic seconds."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._seconds = Histograms("grpc_server_handling_seconds")
+
+    def timed(self, handlers: Mapping[str, GuardedHandler]) -> dict[str, GuardedHandler]:
+        """The handlers by path, with a look at the clock around each call."""
+        return {path: self._timed(tuple(method_labels(path)), handler) for path, handler in handlers.items()}
+
+    def figures(self) -> Figures:
+        """The series."""
+        return {"grpc_server_handling_seconds": self._seconds.snapshot()}
+
+    def _timed(self, labels: tuple[str, ...], handler: GuardedHandler) -> GuardedHandler:
+        seconds = self._seconds.of(*labels)
+        return timed(handler, self._now, lambda _sink, took_s: seconds.observe(took_s))
+
+
+def timed(handler: GuardedHandler, now: Callable[[], float], tell: Callable[[Sink, float], None]) -> GuardedHandler:
+    """`tell` gets the sink of each call that has ended, and the seconds that it took."""
+
+    def handle(sink: Sink, token: int, head: AnyHead, message: bytes) -> None:
+        began_s = now()
+        ended = ObservedSink(sink, lambda _code, _text: tell(sink, now() - began_s))
+        handler(ended, token, head, message)
+
+    return handle
+
+
+def told_when_slow(
+    slow_calls: SlowCalls, now: Callable[[], float], handlers: Mapping[str, GuardedHandler]
+) -> dict[str, GuardedHandler]:
+    """Handlers that do more than ask apply once: so `Calls` cannot tell how long a client's call took."""
+
+    def teller(path: str) -> Callable[[Sink, float], None]:
+        return lambda sink, took_s: slow_calls.ended(sink, path, took_s)
+
+    return {path: timed(handler, now, teller(path)) for path, handler in handlers.items()}

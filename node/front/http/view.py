@@ -1,0 +1,103 @@
+"""What the HTTP pages see of the member: its processes' states, and probes that go the way of a client's read."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.node.front.http.health_checks import Done
+from kvorum.node.front.member import Member
+from kvorum.node.links.frames import Process
+from kvorum.node.links.requests import OWN, Op
+from kvorum.node.links.state import StateAsks, States, storage_errors
+from kvorum.node.processes.child import ChildContext
+from kvorum.pb.rpc_pb2 import RangeRequest
+
+PROBE: Final = RangeRequest(key=b"health").SerializeToString()
+SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).SerializeToString()
+
+
+class ProbeSink:
+    """Where the answer to a probe goes."""
+
+    def __init__(self, done: Done) -> None:
+        self._done = done
+
+    def reply(self, _token: int, _message: bytes) -> None:
+        self._done(None)
+
+    def fail(self, _token: int, _code: int, text: str) -> None:
+        self._done(text)
+
+
+class MemberPages:
+    """`MemberView` and `Probes` of the pages, over this front's calls and asks."""
+
+    def __init__(self, child: ChildContext, member: Member, states: StateAsks) -> None:
+        self.member_id = child.member_id
+        self._child = child
+        self._member = member
+        self._states = states
+        self._processes = (
+            Process.RAFT,
+            Process.APPLY,
+            Process.WATCH,
+            *(Process.FRONT + i for i in range(child.config.front_workers)),
+        )
+
+    def cluster_version(self) -> str | None:
+        """See MemberView. A member serves only once the cluster's version is agreed."""
+        return self._member.cluster_version or None
+
+    def gather(self, done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
+        """See MemberView."""
+        self._states.ask(set(self._processes), done)
+
+    def processes(self) -> Sequence[int]:
+        """See MemberView."""
+        return self._processes
+
+    def pids(self) -> Sequence[int]:
+        """See MemberView."""
+        supervisor = self._child.parent_pid
+        children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text()
+        return (supervisor, *map(int, children.split()))
+
+    def command_line(self) -> Sequence[str]:
+        """See MemberView."""
+        arguments = Path(f"/proc/{self._child.parent_pid}/cmdline").read_bytes().split(b"\0")[:-1]
+        return [argument.decode(errors="replace") for argument in arguments]
+
+    def range(self, serializable: bool, done: Done) -> None:
+        """See Probes."""
+        probe = SERIALIZABLE_PROBE if serializable else PROBE
+        self._member.calls.read(ProbeSink(done), 0, Op.RANGE, probe, user=OWN)
+
+    def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
+        """See Probes."""
+
+        def on_states(states: States) -> None:
+            apply = states.get(Process.APPLY)
+            done(None if apply is None else apply["alarm_types"])
+
+        self._states.ask({Process.APPLY}, on_states)
+
+    def storage(self, done: Callable[[str, str], None]) -> None:
+        """See Probes."""
+
+        def on_states(states: States) -> None:
+            damage, error = storage_errors(*states.values())
+            if Process.RAFT not in states:
+                error = error or "the raft process does not respond; a WAL sync may hang"
+            done(damage, error)
+
+        self._states.ask({Process.RAFT, Process.APPLY}, on_states)
+
+    def has_leader(self) -> bool:
+        """See Probes."""
+        return self._member.leader != 0
+
+    def is_learner(self) -> bool:
+        """See Probes."""
+        return self._member.is_learner

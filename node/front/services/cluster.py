@@ -1,0 +1,97 @@
+"""The Cluster service: checks what a change of members names, chooses the new member's id, and asks raft for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors
+from kvorum.errors import ApiError, unmarshal_error
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed, too_large
+from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.node.start.ids import added_member_id
+from kvorum.pb.internal_pb2 import MemberChange
+from kvorum.pb.rpc_pb2 import (
+    MemberAddRequest,
+    MemberListRequest,
+    MemberPromoteRequest,
+    MemberRemoveRequest,
+    MemberUpdateRequest,
+)
+from kvorum.urls import Url, parse_url
+
+
+def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> dict[str, GuardedHandler]:
+    """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
+
+    def changes(message_type: Any, op: Op, change_of: Callable[[Any], MemberChange]) -> Handler:
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+            try:
+                change = change_of(message_type.FromString(message))
+            except DecodeError as error:
+                sink.fail(token, *unmarshal_error(error))
+                return
+            except ApiError as error:
+                sink.fail(token, *error.status)
+                return
+            body = change.SerializeToString()
+            if too_large(member.limits, body):
+                sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            else:
+                if_allowed(member, caller, Op.IS_ROOT, sink, token, partial(member.calls.change, sink, token, op, body))
+
+        return handle
+
+    def added(request: MemberAddRequest) -> MemberChange:
+        urls = sorted(peer_urls(request.peerURLs), key=str)
+        return MemberChange(
+            ID=added_member_id(urls, int(unix_s())),
+            peerURLs=map(str, urls),
+            isLearner=request.isLearner,
+            max_learners=max_learners,
+        )
+
+    def updated(request: MemberUpdateRequest) -> MemberChange:
+        try:
+            urls = peer_urls(request.peerURLs)
+        except ApiError:  # whether there is such a member comes first; with good URLs the log tells
+            if request.ID in member.members:
+                raise
+            raise ApiError(errors.MEMBER_NOT_FOUND) from None
+        return MemberChange(ID=request.ID, peerURLs=map(str, urls))
+
+    def named(request: Any) -> MemberChange:
+        return MemberChange(ID=request.ID)
+
+    def member_list(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        try:
+            request = MemberListRequest.FromString(message)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+        else:
+            flags = LINEARIZABLE if request.linearizable else 0
+            member.calls.read(sink, token, Op.MEMBER_LIST, message, flags, caller.user)
+
+    methods = {
+        "MemberAdd": changes(MemberAddRequest, Op.MEMBER_ADD, added),
+        "MemberRemove": changes(MemberRemoveRequest, Op.MEMBER_REMOVE, named),
+        "MemberUpdate": changes(MemberUpdateRequest, Op.MEMBER_UPDATE, updated),
+        "MemberPromote": changes(MemberPromoteRequest, Op.MEMBER_PROMOTE, named),
+        "MemberList": member_list,
+    }
+    return {f"/etcdserverpb.Cluster/{name}": guarded(member, handler) for name, handler in methods.items()}
+
+
+def peer_urls(texts: Iterable[str]) -> list[Url]:
+    """The URLs in the order given. Raises MemberBadURLs, also when there are none (M1, M21)."""
+    try:
+        urls = [parse_url(text) for text in texts]
+    except ValueError as error:
+        raise ApiError(errors.MEMBER_BAD_URLS) from error
+    if not urls:
+        raise ApiError(errors.MEMBER_BAD_URLS)
+    return urls

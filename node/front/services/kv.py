@@ -1,0 +1,195 @@
+"""The KV service: checks what needs no state, and sends the request on as the bytes that came."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors, methods
+from kvorum.errors import ApiError, Status, unmarshal_error
+from kvorum.node import check
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.member import (
+    ANYONE,
+    AnyHead,
+    Caller,
+    GuardedHandler,
+    Handler,
+    Member,
+    enter,
+    guarded,
+    identify,
+    too_large,
+)
+from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
+from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+
+# Looking up a member of an enumeration is slow in Python 3.11.
+RANGE: Final = Op.RANGE
+TXN: Final = Op.TXN
+
+
+class RangeStreamCall:
+    """One RangeStream call: a single request, then chunks from apply as fast as the client reads them."""
+
+    def __init__(self, member: Member, stream: Any) -> None:
+        self._member = member
+        self._stream = stream
+        self._asked = False
+        self._ended = False
+        self._sequence = 0
+        self._credit_owed = 0
+        self.caller = ANYONE
+
+    def on_message(self, message: bytes) -> None:
+        if self._asked or self._ended:
+            return  # the wire refuses a second message of a server-streaming call
+        self._asked = True
+        try:
+            request = RangeRequest.FromString(message)
+            check.check_range_stream(request)
+        except DecodeError as error:
+            self.stop(unmarshal_error(error))
+        except ApiError as error:
+            self.stop(error.status)
+        else:
+            flags = 0 if request.serializable else LINEARIZABLE
+            identify(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
+
+    def _read(self, message: bytes, flags: int, user: bytes) -> None:
+        self._sequence = self._member.calls.next_read
+        self._member.calls.read(self, 0, Op.RANGE_STREAM, message, flags, user)
+
+    def on_half_close(self) -> None:
+        if not self._asked:
+            self.fail(0, errors.Code.INTERNAL, "cardinality violation: expected one request message")
+
+    def on_cancel(self, _reason: object) -> None:
+        self._ended = True
+        self._member.leader_streams.pop(self, None)
+        self.on_writable()
+
+    def on_writable(self) -> None:
+        """Each chunk is acknowledged to apply once, with credit for another or with a cancellation."""
+        while self._credit_owed and (self._ended or self._stream.writable):
+            self._credit_owed -= 1
+            self._member.calls.credit_stream(self._sequence, goes_on=not self._ended)
+
+    def part(self, _token: int, message: bytes) -> None:
+        """See PartSink."""
+        if not self._ended:
+            self._stream.send(message)
+        self._credit_owed += 1
+        self.on_writable()
+
+    def reply(self, _token: int, message: bytes) -> None:
+        """The last chunk."""
+        if not self._ended:
+            self.on_cancel(None)
+            self._stream.send(message)
+            self._stream.end(0, "")
+
+    def fail(self, _token: int, code: int, text: str) -> None:
+        """The call failed, perhaps after some chunks."""
+        if not self._ended:
+            self.on_cancel(None)
+            self._stream.end(code, text)
+
+    def stop(self, status: Status) -> None:
+        """See Stoppable."""
+        self.fail(0, *status)
+
+
+def handlers(member: Member) -> dict[str, Handler]:
+    """The unary methods of etcdserverpb.KV by path, for calls that have passed the guard."""
+    calls = member.calls
+    limits = member.limits
+
+    def range_(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        # apply parses and checks it, and finds out whether it needs a read index: a read needs no second look here
+        calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
+
+    def logged(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
+        """A method whose checked request is logged as it came."""
+
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+            try:
+                check_fields(message_type.FromString(message))
+            except DecodeError as error:
+                sink.fail(token, *unmarshal_error(error))
+            except ApiError as error:
+                sink.fail(token, *error.status)
+            else:
+                if too_large(limits, message):
+                    sink.fail(token, *errors.REQUEST_TOO_LARGE)
+                else:
+                    calls.propose(sink, token, op, message, caller.user)
+
+        return handle
+
+    def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        if guarded_put(message) and limits.max_txn_ops > 0 and not too_large(limits, message):
+            calls.propose(sink, token, TXN, message, caller.user)
+            return
+        try:
+            request = TxnRequest.FromString(message)
+            check.check_txn(request, limits.max_txn_ops)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+        except ApiError as error:
+            sink.fail(token, *error.status)
+        else:
+            if check.is_read_only(request):
+                flags = 0 if check.is_serializable(request) else LINEARIZABLE
+                calls.read(sink, token, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
+            elif too_large(limits, message):
+                sink.fail(token, *errors.REQUEST_TOO_LARGE)
+            else:
+                calls.propose(sink, token, TXN, message, caller.user)
+
+    return {
+        methods.RANGE: range_,
+        methods.PUT: logged(PutRequest, check.check_put, Op.PUT),
+        methods.DELETE_RANGE: logged(DeleteRangeRequest, check.check_delete_range, Op.DELETE_RANGE),
+        methods.TXN: txn,
+        methods.COMPACT: logged(CompactionRequest, lambda _: None, Op.COMPACT),
+    }
+
+
+def unary(member: Member) -> dict[str, GuardedHandler]:
+    """The same behind the guard."""
+    guards = {path: guarded(member, handler) for path, handler in handlers(member).items()}
+    guards[methods.RANGE] = guarded(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
+    return guards
+
+
+def is_serializable(message: bytes) -> bool:
+    """Whether a RangeRequest asks for what this member has. One that does not parse is refused as such."""
+    try:
+        return RangeRequest.FromString(message).serializable
+    except DecodeError:
+        return True
+
+
+def range_stream(member: Member) -> Callable[[Any, AnyHead], RangeStreamCall]:
+    """Opens RangeStream calls."""
+
+    def open_(stream: Any, head: AnyHead) -> RangeStreamCall:
+        call = RangeStreamCall(member, stream)
+        call.caller = enter(member, call, stream, head)
+        return call
+
+    return open_
+
+
+def parse_error(message_type: Any, message: bytes) -> Status | None:
+    """What a message that does not parse is refused with, or None."""
+    try:
+        message_type.FromString(message)
+    except DecodeError as error:
+        return unmarshal_error(error)
+    return None

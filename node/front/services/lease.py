@@ -1,0 +1,200 @@
+"""The Lease service. Grants and revokes are logged; the rest goes to the apply process, which keeps the time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors, methods
+from kvorum.errors import Status, unmarshal_error
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.member import (
+    ANYONE,
+    KEEP_ALIVE,
+    AnyHead,
+    Caller,
+    GuardedHandler,
+    Handler,
+    Member,
+    enter,
+    guarded,
+    identify,
+)
+from kvorum.node.front.services.kv import parse_error
+from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.pb.rpc_pb2 import (
+    LeaseGrantRequest,
+    LeaseKeepAliveRequest,
+    LeaseLeasesRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+)
+from kvorum.wire.routes import CancelReason
+
+MAX_TTL_S: Final = 9_000_000_000
+
+QUESTION_BYTES: Final = 16
+"""A lease's id and a flag take no more."""
+
+MAX_PENDING_KEEP_ALIVES: Final = 1024
+"""Keep-alives of one stream that wait for their answer; beyond that the stream is not read."""
+
+
+def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, Handler]:
+    """The unary methods of etcdserverpb.Lease by path, for calls that have passed the guard.
+
+    `random_id` draws 63 random bits for a lease's id. `revokes_first`: leases can be revoked also when other writes are
+    refused.
+    """
+    calls = member.calls
+    revoke = calls.propose_urgently if revokes_first else calls.propose
+
+    def grant(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        try:
+            request = LeaseGrantRequest.FromString(message)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+            return
+        if request.TTL > MAX_TTL_S:
+            sink.fail(token, *errors.LEASE_TTL_TOO_LARGE)
+            return
+        # whatever is chosen is chosen here and logged, so that every member and every replay does the same
+        while request.ID == 0:
+            request.ID = random_id()
+        if request.TTL < member.limits.min_lease_ttl_s:
+            request.TTL = member.limits.min_lease_ttl_s
+        calls.propose(sink, token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
+
+    def forward(message_type: Any, op: Op) -> Handler:
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+            status = parse_error(message_type, message)
+            if status is not None:
+                sink.fail(token, *status)
+            elif op is Op.LEASE_REVOKE:
+                revoke(sink, token, op, message, caller.user)
+            elif op is Op.LEASE_TIME_TO_LIVE:  # at the leader, once it has applied what was written anywhere before
+                question = known_fields(message_type, message)
+                calls.leader_reads.ask(sink, token, op, question, LINEARIZABLE, caller.user)
+            else:
+                calls.read(sink, token, op, message, 0, caller.user)
+
+        return handle
+
+    return {
+        methods.LEASE_GRANT: grant,
+        methods.LEASE_REVOKE: forward(LeaseRevokeRequest, Op.LEASE_REVOKE),
+        methods.TIME_TO_LIVE: forward(LeaseTimeToLiveRequest, Op.LEASE_TIME_TO_LIVE),
+        methods.LEASE_LEASES: forward(LeaseLeasesRequest, Op.LEASE_LEASES),
+    }
+
+
+def unary(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, GuardedHandler]:
+    """The same behind the guard."""
+    behind = handlers(member, random_id, revokes_first=revokes_first)
+    return {path: guarded(member, handler) for path, handler in behind.items()}
+
+
+def known_fields(message_type: Any, message: bytes) -> bytes:
+    """A question as it travels to other members: a client may have put anything into it that nobody reads."""
+    if len(message) <= QUESTION_BYTES:
+        return message
+    question = message_type.FromString(message)
+    question.DiscardUnknownFields()
+    kept = question.SerializeToString()
+    assert isinstance(kept, bytes)
+    return kept
+
+
+class KeepAliveStream:
+    """One LeaseKeepAlive stream: an answer per request, in the order of the requests (L7).
+
+    Apply may hold one answer back (a lease whose revoke is under way), so later ones wait for it here.
+    """
+
+    def __init__(self, member: Member, stream: Any) -> None:
+        self._member = member
+        self._stream = stream
+        self._next_token = 0
+        self._first_token = 0
+        self._answers: deque[bytes | None] = deque()
+        self._half_closed = False
+        self._ended = False
+        self.caller = ANYONE
+        member.streams[self] = None
+
+    def on_message(self, message: bytes) -> None:
+        if self._ended:
+            return
+        try:
+            LeaseKeepAliveRequest.FromString(message)
+        except DecodeError as error:
+            self._member.count_stream_end(KEEP_ALIVE, CancelReason.FAULT)
+            self._end(*unmarshal_error(error))
+            return
+        token = self._next_token
+        self._next_token += 1
+        self._answers.append(None)
+        if len(self._answers) == MAX_PENDING_KEEP_ALIVES:
+            self._stream.pause_reading()
+        question = known_fields(LeaseKeepAliveRequest, message)
+        ask = self._member.calls.leader_reads.ask
+        identify(self._member, self.caller, lambda user: ask(self, token, Op.LEASE_KEEP_ALIVE, question, 0, user))
+
+    def on_half_close(self) -> None:
+        self._half_closed = True
+        if not self._answers:
+            self._end(0, "")
+
+    def on_cancel(self, reason: CancelReason | None) -> None:
+        self._member.count_stream_end(KEEP_ALIVE, reason)
+        self._ended = True
+        self._member.streams.pop(self, None)
+        self._member.leader_streams.pop(self, None)
+
+    def stop(self, status: Status) -> None:
+        """See Stoppable."""
+        self._end(*status)
+
+    def on_writable(self) -> None:
+        self._send()
+
+    def reply(self, token: int, message: bytes) -> None:
+        """Apply answered the request `token`."""
+        if self._ended:
+            return
+        self._answers[token - self._first_token] = message
+        self._send()
+
+    def fail(self, _token: int, code: int, text: str) -> None:
+        """A keep-alive failed: that ends the stream."""
+        self._end(code, text)
+
+    def _send(self) -> None:
+        answers = self._answers
+        full = len(answers) >= MAX_PENDING_KEEP_ALIVES
+        while not self._ended and answers and answers[0] is not None and self._stream.writable:
+            self._stream.send(answers.popleft())
+            self._first_token += 1
+        if full and len(answers) < MAX_PENDING_KEEP_ALIVES and not self._ended:
+            self._stream.resume_reading()
+        if self._half_closed and not answers:
+            self._end(0, "")
+
+    def _end(self, code: int, text: str) -> None:
+        if not self._ended:
+            self.on_cancel(None)
+            self._stream.end(code, text)
+
+
+def keep_alive(member: Member) -> Callable[[Any, AnyHead], KeepAliveStream]:
+    """Opens LeaseKeepAlive streams."""
+
+    def open_(stream: Any, head: AnyHead) -> KeepAliveStream:
+        handler = KeepAliveStream(member, stream)
+        handler.caller = enter(member, handler, stream, head)
+        return handler
+
+    return open_

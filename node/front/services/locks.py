@@ -1,0 +1,338 @@
+"""The Lock and Election services: the recipes of `kvorum/client/recipes/protocol.py`, carried out at this member.
+
+What a recipe wants of keys and leases goes through the member's own services, with the caller's rights (A31). What it
+waits for are watches on a stream that no client sees. So a call that waits costs what a watch of one client costs, and
+ends as one does when the member stops.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum import errors, methods
+from kvorum.client.recipes import protocol
+from kvorum.client.recipes.protocol import NextEvent, Recipe, Tell
+from kvorum.errors import ApiError, Code, Status, unmarshal_error
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.member import AnyHead, Caller, GuardedHandler, Handler, Member, admitted, guarded, identify
+from kvorum.node.front.services import kv, lease
+from kvorum.node.front.watch.service import WatchService, WatchStream
+from kvorum.node.links.requests import OWN
+from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
+from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
+from kvorum.pb.rpc_pb2 import (
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+    WatchRequest,
+    WatchResponse,
+)
+from kvorum.wire import grpc
+from kvorum.wire.routes import ReplyStream
+
+REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
+    TxnRequest: (methods.TXN, TxnResponse),
+    RangeRequest: (methods.RANGE, RangeResponse),
+    DeleteRangeRequest: (methods.DELETE_RANGE, DeleteRangeResponse),
+    LeaseGrantRequest: (methods.LEASE_GRANT, LeaseGrantResponse),
+}
+"""What recipes ask: the method and its reply."""
+
+RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
+    methods.LOCK: (LockRequest, lambda asked: protocol.lock(asked.name, asked.lease)),
+    methods.UNLOCK: (UnlockRequest, lambda asked: protocol.unlock(asked.key)),
+    methods.CAMPAIGN: (CampaignRequest, lambda asked: protocol.campaign(asked.name, asked.lease, asked.value)),
+    methods.PROCLAIM: (ProclaimRequest, lambda asked: protocol.proclaim(_leader(asked), asked.value)),
+    methods.RESIGN: (ResignRequest, lambda asked: protocol.resign(_leader(asked))),
+    methods.LEADER: (LeaderRequest, lambda asked: protocol.leader_of(asked.name)),
+}
+"""The unary methods: their request, and what answers it."""
+
+
+def _leader(asked: Any) -> Any:
+    return asked.leader if asked.HasField("leader") else None
+
+
+class WaitingSink(Sink, Protocol):
+    """A sink that says when nobody waits for its answer any more."""
+
+    def when_gone(self, token: int, gone: Callable[[], None], /) -> None:
+        """Calls `gone()` if the call ends before it is answered: canceled, past its deadline, or lost."""
+
+
+class RecipeCaller(Protocol):
+    """Whoever began a recipe."""
+
+    def tell(self, message: bytes, /) -> bool:
+        """One reply. False: the recipe goes on when `Run.go_on` is called."""
+
+    def ended(self, status: Status | None, /) -> None:
+        """The recipe has ended, perhaps with an error."""
+
+
+class Run:
+    """A recipe under way, which wants one thing at a time. It is the sink of the requests that the recipe makes."""
+
+    def __init__(self, locks: Locks, caller: Caller, recipe: Recipe, listener: RecipeCaller) -> None:
+        self._locks = locks
+        self._caller = caller
+        self._recipe = recipe
+        self._listener = listener
+        self._reply: type[Message] = TxnResponse
+        self._wait: Wait | None = None
+        self._held = False
+        self._given_up = False
+
+    def begin(self) -> None:
+        """Asks for the first thing."""
+        self._next(None)
+
+    def go_on(self) -> None:
+        """The listener takes something again."""
+        if self._held:
+            self._held = False
+            self._next(None)
+
+    def give_up(self, status: Status = errors.CANCELED) -> None:
+        """Nobody listens any more: tidies up. A request under way is awaited first."""
+        self._given_up = True
+        if self._wait is not None:
+            self._wait.leave()
+            self.on_lost(status)
+        elif self._held:
+            self._held = False
+            self._next(None, ApiError(status))
+
+    # answers
+
+    def reply(self, _token: int, message: bytes) -> None:
+        """See Sink."""
+        self._next(self._reply.FromString(message))
+
+    def fail(self, _token: int, code: int, text: str) -> None:
+        """See Sink. What fails within a recipe has no code of its own, but for the ends of calls (LE10)."""
+        kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED)
+        self._next(None, ApiError(Status(code if kept else Code.UNKNOWN, text)))
+
+    def on_event(self, reply: WatchResponse) -> None:
+        """The wait is over."""
+        self._wait = None
+        self._next(reply)
+
+    def on_lost(self, status: Status) -> None:
+        """The wait was ended."""
+        self._wait = None
+        self._next(None, ApiError(status))
+
+    def _next(self, answer: object, error: ApiError | None = None) -> None:
+        recipe = self._recipe
+        try:
+            want = recipe.send(answer) if error is None else recipe.throw(error)
+            while isinstance(want, Tell):
+                if self._given_up:
+                    want = recipe.throw(ApiError(errors.CANCELED))
+                elif self._listener.tell(want.reply.SerializeToString()):
+                    want = recipe.send(None)
+                else:
+                    self._held = True
+                    return
+        except StopIteration:
+            self._listener.ended(None)
+        except ApiError as ended:
+            self._listener.ended(ended.status)
+        else:
+            self._ask(want, is_cleanup=error is not None)
+        finally:
+            del error  # its traceback names this frame, and nobody collects cycles here
+
+    def _ask(self, want: Any, is_cleanup: bool) -> None:
+        if not isinstance(want, NextEvent):
+            path, self._reply = REQUESTS[type(want)]
+            caller = self._caller
+            if is_cleanup and self._locks.member.calls.with_users:
+                # The caller's token or permission may be what failed, and a key left behind would hold the lock.
+                caller = caller._replace(user=OWN)
+            self._locks.handlers[path](self, 0, caller, want.SerializeToString())
+        elif self._given_up:
+            self._next(None, ApiError(errors.CANCELED))
+        else:
+            self._wait = Wait(self)
+            self._wait.begin(self._locks.watches, self._caller, want)
+
+
+class Wait:
+    """The stream of a recipe's watches, which takes one event. See ReplyStream."""
+
+    writable = True
+
+    def __init__(self, run: Run) -> None:
+        self._run: Run | None = run
+        self._stream: WatchStream | None = None
+
+    def begin(self, watches: WatchService, caller: Caller, want: NextEvent) -> None:
+        """Creates the watches."""
+        stream = self._stream = watches.begin(self, caller)
+        for create in want.watches:
+            stream.on_message(WatchRequest(create_request=create).SerializeToString())
+
+    def leave(self) -> None:
+        """Ends the watches; nothing more is heard of them."""
+        stream, self._stream, self._run = self._stream, None, None
+        if stream is not None:
+            stream.on_cancel(None)
+
+    def send(self, message: bytes) -> None:
+        """The answer to a create, an event, or the news that what was wanted is compacted."""
+        run = self._run
+        reply = WatchResponse.FromString(message)
+        if run is None or not (reply.events or reply.canceled):
+            return
+        self.leave()
+        if reply.events:
+            event = reply.events[0]
+            reply.header.revision = event.kv.mod_revision
+            reply = WatchResponse(header=reply.header, events=[event])
+        run.on_event(reply)
+
+    def send_framed(self, framed: bytes, _messages: int = 1) -> None:
+        """The same with the prefix of gRPC; only the first event counts."""
+        _, size = grpc.unpack_prefix(framed, 0)
+        self.send(framed[grpc.PREFIX_SIZE : grpc.PREFIX_SIZE + size])
+
+    def end(self, code: int, text: str) -> None:
+        """The member ends its watches."""
+        run, self._run, self._stream = self._run, None, None
+        if run is not None:
+            run.on_lost(Status(code, text))
+
+    def pause_reading(self) -> None:
+        """There is nothing more to read."""
+
+    def resume_reading(self) -> None:
+        """There is nothing more to read."""
+
+
+class Answer:
+    """The listener of a unary call."""
+
+    __slots__ = ("_sink", "_token")
+
+    def __init__(self, sink: Sink, token: int) -> None:
+        self._sink = sink
+        self._token = token
+
+    def tell(self, message: bytes) -> bool:
+        """See Listener."""
+        self._sink.reply(self._token, message)
+        return True
+
+    def ended(self, status: Status | None) -> None:
+        """See Listener. A call that has gone is past hearing it."""
+        if status is not None:
+            self._sink.fail(self._token, *status)
+
+
+class Observation:
+    """One Observe call; the wire's handler for it."""
+
+    def __init__(self, locks: Locks, stream: ReplyStream, caller: Caller) -> None:
+        self._locks = locks
+        self._stream = stream
+        self._caller = caller
+        self._asked = False
+        self._run: Run | None = None
+        self._over = False
+        locks.member.streams[self] = None
+
+    def on_message(self, message: bytes) -> None:
+        """The only request: the wire refuses a second one."""
+        if self._over or self._asked:
+            return
+        try:
+            request = LeaderRequest.FromString(message)
+        except DecodeError as error:
+            self.ended(unmarshal_error(error))
+            return
+        self._asked = True
+        identify(self._locks.member, self._caller, lambda user: self._begin(user, request.name))
+
+    def _begin(self, user: bytes, name: bytes) -> None:
+        if not self._over:
+            self._run = Run(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
+            self._run.begin()
+
+    def on_half_close(self) -> None:
+        """The client has sent its request."""
+        if not self._asked:
+            self.ended(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
+
+    def on_cancel(self, _reason: object) -> None:
+        """The client has ended the stream, or is gone."""
+        self._leave(errors.CANCELED)
+
+    def on_writable(self) -> None:
+        """The client takes something again."""
+        if self._run is not None:
+            self._run.go_on()
+
+    def stop(self, status: Status) -> None:
+        """See Stoppable."""
+        self.ended(status)
+
+    def tell(self, message: bytes) -> bool:
+        """See Listener."""
+        self._stream.send(message)
+        return self._stream.writable
+
+    def ended(self, status: Status | None) -> None:
+        """See Listener. An observation ends by an error alone."""
+        assert status is not None
+        if not self._over:
+            self._leave(status)
+            self._stream.end(*status)
+
+    def _leave(self, status: Status) -> None:
+        self._over = True
+        self._locks.member.streams.pop(self, None)
+        run, self._run = self._run, None
+        if run is not None:
+            run.give_up(status)
+
+
+class Locks:
+    """Both services. `random_id` draws 63 random bits for a lease's id."""
+
+    def __init__(self, member: Member, watches: WatchService, random_id: Callable[[], int]) -> None:
+        self.member = member
+        self.watches = watches
+        self.handlers: dict[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_id)}
+
+    def unary(self) -> dict[str, GuardedHandler]:
+        """The unary methods by path."""
+        return {path: guarded(self.member, self._serve(*recipe)) for path, recipe in RECIPES.items()}
+
+    def _serve(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
+        def handle(sink: Any, token: int, caller: Caller, message: bytes) -> None:
+            try:
+                request = request_type.FromString(message)
+            except DecodeError as error:
+                sink.fail(token, *unmarshal_error(error))
+                return
+            run = Run(self, caller, recipe(request), Answer(sink, token))
+            sink.when_gone(token, run.give_up)
+            run.begin()
+
+        return handle
+
+    def observe(self, stream: Any, head: AnyHead) -> Observation | None:
+        """The wire's opener for /v3electionpb.Election/Observe."""
+        caller = admitted(self.member, stream, head)
+        return None if caller is None else Observation(self, stream, caller)

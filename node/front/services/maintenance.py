@@ -1,0 +1,172 @@
+"""The Maintenance service.
+
+Maintenance.Downgrade: reads the version that is asked for, then asks apply or the log (MA26 to MA32).
+"""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum import API_VERSION, errors
+from kvorum.errors import Code, Status, unmarshal_error
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.slow_log import STATUS
+from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
+from kvorum.node.front.services import maintenance
+from kvorum.node.front.services.kv import parse_error
+from kvorum.node.links.frames import Process
+from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.node.links.state import StateAsks, States, storage_errors
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    DefragmentRequest,
+    DowngradeRequest,
+    HashKVRequest,
+    HashRequest,
+    MoveLeaderRequest,
+    StatusRequest,
+    StatusResponse,
+)
+
+UNKNOWN_ALARM_ACTION = Status(errors.Code.INVALID_ARGUMENT, "etcdserver: unknown alarm action")
+"""The reference has no answer to this (its member dies of it), so the text is ours."""
+
+
+def unary(member: Member, states: StateAsks) -> dict[str, GuardedHandler]:
+    """The unary methods by path; those not named here are unknown to the wire."""
+    calls = member.calls
+
+    def read(message_type: Any, op: Op) -> Handler:
+        def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+            status = parse_error(message_type, message)
+            if status is None:
+                calls.read(sink, token, op, message, 0, caller.user)
+            else:
+                sink.fail(token, *status)
+
+        return handle
+
+    def alarm(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        try:
+            request = AlarmRequest.FromString(message)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+            return
+        if request.action not in AlarmRequest.AlarmAction.values():
+            sink.fail(token, *UNKNOWN_ALARM_ACTION)
+        else:
+            calls.propose(sink, token, Op.ALARM, message, caller.user)
+
+    def status(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        refused = parse_error(StatusRequest, message)
+        if refused is not None:
+            sink.fail(token, *refused)
+            return
+        began_s = calls.now()
+
+        def done(answers: States) -> None:
+            calls.slow_calls.ended(sink, STATUS, calls.now() - began_s)
+            if Process.RAFT in answers and Process.APPLY in answers:
+                sink.reply(token, status_response(answers[Process.RAFT], answers[Process.APPLY]))
+            else:
+                sink.fail(token, *errors.TIMEOUT)
+
+        ask = partial(states.ask, {Process.RAFT, Process.APPLY}, done)
+        if_allowed(member, caller, Op.IS_USER, sink, token, ask)
+
+    def move_leader(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        status = parse_error(MoveLeaderRequest, message)
+        if status is None:
+            move = partial(calls.change, sink, token, Op.MOVE_LEADER, message)
+            if_allowed(member, caller, Op.IS_ROOT, sink, token, move)
+        else:
+            sink.fail(token, *status)
+
+    methods = {
+        "Alarm": alarm,
+        "Status": status,
+        "Hash": read(HashRequest, Op.HASH),
+        "HashKV": read(HashKVRequest, Op.HASH_KV),
+        "Defragment": read(DefragmentRequest, Op.DEFRAGMENT),
+        "MoveLeader": move_leader,
+        "Downgrade": maintenance.handler(member),
+    }
+    guards = {name: guarded(member, handler) for name, handler in methods.items()}
+    guards["Status"] = guarded(member, status, learner_serves=lambda _message: True)
+    return {f"/etcdserverpb.Maintenance/{name}": handler for name, handler in guards.items()}
+
+
+def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
+    """A StatusResponse from the states of the raft and the apply process (MA1-MA6)."""
+    response = StatusResponse(
+        version=API_VERSION,
+        dbSize=apply["db_size"],
+        dbSizeInUse=apply["db_size_in_use"],
+        dbSizeQuota=apply["quota"],
+        leader=raft["leader"],
+        raftIndex=raft["committed"],
+        raftTerm=raft["term"],
+        raftAppliedIndex=apply["applied"],
+        isLearner=raft["is_learner"],
+        storageVersion=apply["cluster_version"],
+    )
+    response.header.cluster_id = apply["cluster_id"]
+    response.header.member_id = apply["member_id"]
+    response.header.revision = apply["revision"]
+    response.header.raft_term = raft["term"]
+    response.downgradeInfo.SetInParent()
+    if apply["downgrade_target"]:
+        response.downgradeInfo.enabled = True
+        response.downgradeInfo.targetVersion = apply["downgrade_target"]
+    if not raft["leader"]:
+        response.errors.append(errors.NO_LEADER.message)
+    response.errors.extend(apply["alarms"])
+    response.errors.extend(filter(None, storage_errors(raft, apply)))
+    return response.SerializeToString()
+
+
+UNKNOWN_METHOD: Final = Status(Code.UNKNOWN, "etcdserver: unknown method")
+
+VERSION: Final = re.compile(
+    r"(0*[0-9]{1,18})\.(0*[0-9]{1,18})(?:\.0*[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?"
+)
+"""A semantic version, whose patch and all that follows it may be left out."""
+
+
+def read_target(version: str) -> str | None:
+    """The version as the cluster counts versions, MAJOR.MINOR.0; None when it is none."""
+    match = VERSION.fullmatch(version)
+    return f"{match[1].lstrip('0') or 0}.{match[2].lstrip('0') or 0}.0" if match else None
+
+
+def handler(member: Member) -> Handler:
+    """Answers one call."""
+
+    def downgrade(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        try:
+            request = DowngradeRequest.FromString(message)
+        except DecodeError as error:
+            sink.fail(token, *unmarshal_error(error))
+            return
+        if request.action == DowngradeRequest.CANCEL:
+            member.calls.propose(sink, token, Op.DOWNGRADE, message, caller.user)
+            return
+        if request.action not in (DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE):
+            sink.fail(token, *UNKNOWN_METHOD)
+            return
+        target = read_target(request.version)
+        if target is None:
+            sink.fail(token, *errors.WRONG_DOWNGRADE_VERSION_FORMAT)
+            return
+        request.version = target
+        body = request.SerializeToString()
+        if request.action == DowngradeRequest.ENABLE:
+            member.calls.propose(sink, token, Op.DOWNGRADE, body, caller.user)
+        else:
+            member.calls.read(sink, token, Op.DOWNGRADE_VALIDATE, body, LINEARIZABLE, caller.user)
+
+    return downgrade

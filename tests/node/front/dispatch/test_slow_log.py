@@ -1,0 +1,294 @@
+"""P20: which calls are slow, and what the log says of them."""
+
+from __future__ import annotations
+
+import http.client
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+
+from kvorum.node.front.dispatch.slow_log import METHODS, SlowCalls, Stats, stats_of
+from kvorum.node.links.frames import Kind, Process, pack
+from kvorum.node.links.request_text import KEY_BYTES, TEXT_CHARS, range_count, request_text
+from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
+from kvorum.node.slow_lines import LINES_PER_S, SlowLines
+from kvorum.pb.lock_pb2 import LockRequest
+from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.rpc_pb2 import (
+    AuthenticateRequest,
+    CompactionRequest,
+    CompactionResponse,
+    Compare,
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    LeaseGrantRequest,
+    LeaseTimeToLiveRequest,
+    MemberListRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    ResponseHeader,
+    StatusRequest,
+    TxnRequest,
+    TxnResponse,
+)
+from loadtest.launcher import wait_until
+from tests.calls import Api
+from tests.fakes import Sink
+from tests.node.front.calls import make_calls
+from tests.servers import start_kvorum
+
+HEADER = ResponseHeader(cluster_id=1 << 63, member_id=7, revision=300, raft_term=2)
+
+
+class Client(Sink):
+    """The sink of a client's calls."""
+
+    peer = "192.0.2.1:4711"
+
+
+class Harness:
+    """Calls with a limit of 300 ms, and a clock that is turned by hand; `lines` has what was logged."""
+
+    def __init__(self, limit_s: float = 0.3) -> None:
+        self.time = 100.0
+        self.lines: list[dict[str, Any]] = []
+        self.soon: list[Callable[[], None]] = []
+        slow_calls = SlowCalls(SlowLines(self._warn, limit_s, unix_s=lambda: self.time))
+        self.calls = make_calls(
+            call_soon=self.soon.append,
+            call_later=lambda _delay_s, callback: self.soon.append(callback),
+            now=lambda: self.time,
+            slow_calls=slow_calls,
+        )
+        self.client = Client()
+
+    def _warn(self, message: str, **fields: Any) -> None:
+        assert message == "request stats"
+        self.lines.append(fields)
+
+    def turn(self) -> None:
+        """What has gathered leaves."""
+        while self.soon:
+            self.soon.pop(0)()
+
+    def answer(self, *replies: tuple[int, int, bytes]) -> None:
+        body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
+        self.calls.on_replies(pack(Process.APPLY, Kind.REPLIES, 0, body))
+
+    def methods(self) -> list[str]:
+        """Those told since the last call."""
+        told = [line["response type"].rpartition("/")[2] for line in self.lines]
+        self.lines.clear()
+        return told
+
+
+def message(request: Message) -> bytes:
+    return request.SerializeToString()
+
+
+def test_a_call_that_took_longer_than_the_limit_is_told_with_all_the_reference_says() -> None:
+    h = Harness()
+    h.calls.propose(h.client, 1, Op.PUT, message(PutRequest(key=b"foo", value=b"secret")))
+    h.time += 0.5
+    h.answer((1, 0, message(PutResponse(header=HEADER))))
+    assert h.lines == [
+        {
+            "start time": "1970-01-01T00:01:40.000000Z",
+            "time spent": "500ms",
+            "remote": "192.0.2.1:4711",
+            "response type": "/etcdserverpb.KV/Put",
+            "request count": 1,
+            "request size": 13,
+            "response count": 0,
+            "response size": 20,
+            "request content": 'key:"foo" value_size:6',
+        }
+    ]
+
+
+def test_all_that_clients_ask_by_a_call_of_its_own_has_the_name_of_that_call() -> None:
+    streams = {Op.STREAM_CREDIT, Op.RANGE_STREAM, Op.LEASE_KEEP_ALIVE}
+    of_members = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT}
+    parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER}
+    assert set(Op) - set(METHODS) == streams | of_members | parts
+
+
+def test_a_call_within_the_limit_is_not_told() -> None:
+    h = Harness()
+    for n in range(10):
+        h.calls.read(h.client, n, Op.RANGE, b"\n\1a")
+        h.time += 0.3
+        h.answer((FIRST_READ_SEQUENCE + n, 0, b""))
+    assert h.lines == []
+
+
+def test_a_slow_read_that_others_overtake_is_told_and_they_are_not() -> None:
+    h = Harness()
+    h.calls.read(h.client, 0, Op.RANGE, b"\n\1a")
+    for n in range(1, 20):
+        h.calls.read(h.client, n, Op.RANGE, b"\n\1b")
+        h.turn()
+        h.time += 0.05
+        h.answer((FIRST_READ_SEQUENCE + n, 0, b""))
+    assert h.lines == []
+    h.answer((FIRST_READ_SEQUENCE, 0, b""))
+    ((told,), h.lines) = (h.lines, [])
+    assert (told["request content"], told["time spent"]) == ('key:"a"', "950ms")
+    h.calls.read(h.client, 20, Op.RANGE, b"\n\1c")
+    h.time += 0.31
+    h.answer((FIRST_READ_SEQUENCE + 20, 0, b""))
+    assert h.methods() == ["Range"]
+
+
+def test_calls_that_fail_or_time_out_are_told_and_one_part_of_an_answer_is_no_end() -> None:
+    h = Harness()
+    h.calls.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
+    h.calls.propose(h.client, 2, Op.PUT, b"\n\1a")
+    h.calls.change(h.client, 3, Op.MEMBER_ADD, b"")
+    h.turn()
+    h.time += 1
+    h.answer((1, MORE, b""))
+    assert h.lines == []
+    h.answer((1, 11, b"compacted"))
+    assert h.methods() == ["Compact"]
+    h.time += 7
+    h.calls.expire()
+    assert sorted(h.methods()) == ["MemberAdd", "Put"]
+
+
+def test_streams_and_the_members_own_requests_are_not_told() -> None:
+    h = Harness()
+    h.calls.read(h.client, 0, Op.RANGE_STREAM, b"\n\1a")
+    h.calls.read(Sink(), 1, Op.RANGE, b"\n\1a")
+    h.calls.propose(Sink(), 2, Op.PUBLISH, b"")
+    h.turn()
+    h.time += 1
+    h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
+    assert (h.lines, h.calls.waiting) == ([], 0)
+
+
+def test_a_question_to_the_leader_is_told_from_when_it_was_asked() -> None:
+    h = Harness()
+    h.calls.leader_reads.ask(h.client, 1, Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
+    h.calls.leader_reads.ask(h.client, 2, Op.LEASE_KEEP_ALIVE, b"")
+    h.time += 2
+    h.calls.leader_reads.on_leader(1)  # this member
+    h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""))
+    ((told,), h.lines) = (h.lines, [])
+    assert (told["response type"], told["time spent"]) == ("/etcdserverpb.Lease/LeaseTimeToLive", "2s")
+    h.calls.leader_reads.on_leader(0)
+    h.calls.leader_reads.ask(h.client, 1, Op.LEASE_TIME_TO_LIVE, b"")
+    h.time += 7
+    h.calls.expire()
+    assert h.methods() == ["LeaseTimeToLive"]
+
+
+def test_a_member_that_is_behind_with_everything_tells_of_some() -> None:
+    h = Harness()
+    for n in range(3 * LINES_PER_S):
+        h.calls.propose(h.client, n, Op.PUT, b"\n\1a")
+    h.turn()
+    h.time += 1
+    for n in range(3 * LINES_PER_S):
+        h.answer((n + 1, 0, b""))
+    assert len(h.methods()) == LINES_PER_S
+    h.calls.propose(h.client, 0, Op.PUT, b"\n\1a")
+    h.time += 1
+    h.answer((3 * LINES_PER_S + 1, 0, b""))
+    assert h.methods() == ["Put"]
+
+
+KV = KeyValue(key=b"foo", create_revision=2, mod_revision=3, version=2, value=b"secret")
+TXN = TxnRequest(
+    compare=[Compare(target=Compare.VALUE, key=b"foo", value=b"secret")],
+    success=[RequestOp(request_put=PutRequest(key=b"a", value=b"secret"))],
+    failure=[RequestOp(request_range=RangeRequest(key=b"b")), RequestOp(request_put=PutRequest(key=b"c", value=b"s"))],
+)
+TXN_TEXT = (
+    'compare:<target:VALUE key:"foo" value_size:6> success:<request_put:<key:"a" value_size:6>> '
+    'failure:<request_range:<key:"b">> failure:<request_put:<key:"c" value_size:1>>'
+)
+
+
+@pytest.mark.parametrize(
+    ("op", "request_", "reply", "expected"),
+    [
+        (
+            Op.RANGE,
+            RangeRequest(key=b"foo"),
+            RangeResponse(header=HEADER, kvs=[KV], count=1),
+            (0, 5, 1, 43, 'key:"foo"'),
+        ),
+        (Op.RANGE, RangeRequest(key=b"foo", revision=1), None, (0, 7, 0, 0, 'key:"foo" revision:1')),
+        (
+            Op.DELETE_RANGE,
+            DeleteRangeRequest(key=b"a", range_end=b"\0"),
+            DeleteRangeResponse(header=HEADER, deleted=300, prev_kvs=[KV]),
+            (0, 6, 300, 44, 'key:"a" range_end:"\\000"'),
+        ),
+        (Op.TXN, TXN, TxnResponse(header=HEADER, succeeded=True), (1, 13, 0, 22, TXN_TEXT)),
+        (Op.TXN, TXN, TxnResponse(header=HEADER), (2, 13, 0, 20, TXN_TEXT)),
+        (Op.TXN_READ, TXN, None, (0, 0, 0, 0, TXN_TEXT)),
+        (Op.COMPACT, CompactionRequest(revision=1), CompactionResponse(header=HEADER), (-1, -1, -1, -1, "")),
+        (Op.LEASE_GRANT, LeaseGrantRequest(TTL=1), None, (-1, -1, -1, -1, "")),
+    ],
+)
+def test_counts_and_sizes_are_the_references(
+    op: Op, request_: Message, reply: Message | None, expected: tuple[Any, ...]
+) -> None:
+    assert stats_of(op, message(request_), b"" if reply is None else message(reply)) == expected
+
+
+def test_a_range_that_is_no_protobuf_is_told_without_its_content() -> None:
+    assert stats_of(Op.RANGE, b"\xff\xff", b"") == Stats(0, 2, 0, 0, "")
+
+
+@pytest.mark.parametrize("count", [0, 1, 127, 128, 0x2020, 1 << 20, (1 << 35) + 5])
+@pytest.mark.parametrize("more", [False, True])
+def test_the_count_of_a_range_is_read_from_its_end(count: int, more: bool) -> None:
+    kvs = [KV] if count else []
+    assert range_count(message(RangeResponse(header=HEADER, kvs=kvs, more=more and count > 0, count=count))) == count
+
+
+def test_a_text_of_a_request_has_an_end() -> None:
+    puts = [RequestOp(request_put=PutRequest(key=b"k" * 1_000_000)) for _ in range(10)]
+    text = request_text(TxnRequest(success=puts))
+    assert len(text) < TEXT_CHARS + KEY_BYTES + 100
+    assert text.endswith(" ...")
+
+
+def test_p20_a_member_tells_of_every_call_above_the_limit() -> None:
+    """With a limit that none keeps; and --metrics=extensive has a histogram of them."""
+    flags = {"warning-unary-request-duration": "1us", "metrics": "extensive"}
+    with start_kvorum(flags) as server, Api(server.address) as api:
+        api(PutRequest(key=b"foo", value=b"secret"))
+        api(StatusRequest())
+        api(MemberListRequest())
+        api(LockRequest(name=b"mine"))
+        api.status(AuthenticateRequest(name="nobody", password="secret"))
+        http_client = http.client.HTTPConnection(server.address, timeout=20)
+        http_client.request("POST", "/v3/lease/leases", "{}")
+        assert http_client.getresponse().read()
+        http_client.request("GET", "/metrics")
+        page = http_client.getresponse().read().decode()
+        http_client.close()
+        for service, method in (("KV", "Put"), ("Maintenance", "Status"), ("Lease", "LeaseLeases")):
+            labels = f'grpc_method="{method}",grpc_service="etcdserverpb.{service}",grpc_type="unary"'
+            assert f"grpc_server_handling_seconds_count{{{labels}}} 1\n" in page
+        assert 'etcd_server_request_duration_seconds_count{success="true",type="Put"} 1\n' in page
+
+        def told() -> dict[str, dict[str, Any]]:
+            return {line["response type"].rpartition("/")[2]: line for line in server.logged("request stats")}
+
+        expected = {"Put", "Status", "MemberList", "LeaseLeases", "Lock", "Authenticate"}
+        wait_until(lambda: told().keys() >= expected, "the calls to be told")
+        put = told()["Put"]
+        assert put["level"] == "warn"
+        assert all(line["remote"].startswith("127.0.0.1:") for line in told().values())
+        assert (put["request count"], put["request content"]) == (1, 'key:"foo" value_size:6')
+        assert "secret" not in server.log_path.read_text()

@@ -1,0 +1,32 @@
+"""--metrics=extensive: the times of calls are taken, and nothing else changes for those who serve them."""
+
+from typing import Any
+
+from kvorum.node.front.grpc_latency import HandlingTimes
+from tests.fakes import Head, Sink
+
+
+class Client(Sink):
+    peer = "192.0.2.1:4711"
+    peer_common_name = "alice"
+
+
+def test_a_call_is_timed_and_its_caller_s_certificate_still_seen() -> None:
+    """A15: a user may be known by nothing else."""
+    now = [10.0]
+    seen: list[Any] = []
+
+    def handler(sink: Any, token: int, _head: object, message: bytes) -> None:
+        seen.append((sink.peer, sink.peer_common_name))
+        now[0] += 0.5
+        sink.reply(token, message)
+
+    times = HandlingTimes(lambda: now[0])
+    client = Client()
+    times.timed({"/a.B/C": handler})["/a.B/C"](client, 7, Head(), b"m")
+    assert seen == [("192.0.2.1:4711", "alice")]
+    assert client.said == [(7, b"m")]
+    figures: Any = times.figures()["grpc_server_handling_seconds"]
+    ((labels, histogram),) = figures
+    assert labels[0] == "C"
+    assert (histogram["sum"], histogram["count"]) == (0.5, 1)
