@@ -26,9 +26,9 @@ from kvorum.node.front.dispatch.slow_log import SlowCalls
 from kvorum.node.front.grpc_latency import HandlingTimes, told_when_slow
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import HealthChecks
-from kvorum.node.front.http.http_pages import ClientHttp, MetricsHttp, Pages
+from kvorum.node.front.http.member_probes import MemberPages
 from kvorum.node.front.http.metrics import client_request_figures, grpc_figures, stream_failure_figures
-from kvorum.node.front.http.view import MemberPages
+from kvorum.node.front.http.routes import ClientHttp, MetricsHttp, Pages
 from kvorum.node.front.leader_history import Leaders
 from kvorum.node.front.member import Limits, Member, guarded
 from kvorum.node.front.publish import Announcement

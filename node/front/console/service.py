@@ -12,9 +12,9 @@ from kvorum.errors import Code
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
-from kvorum.node.front.console.pages import Console
+from kvorum.node.front.console.routes import Console
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.http.member_view import MemberView
+from kvorum.node.front.http.interfaces import MemberView
 from kvorum.node.front.member import (
     ANYONE,
     BEARER,
@@ -97,7 +97,7 @@ class ConsoleService:
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
         """See Others."""
         if self._others is None:
-            from kvorum.node.front.console.others import OtherMembers
+            from kvorum.node.front.console.member_clients import OtherMembers
 
             self._others = OtherMembers(self._config)
         self._others.ask(urls, since, token, done)

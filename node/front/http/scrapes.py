@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum import API_VERSION
-from kvorum.node.front.http.member_view import MemberView, States
+from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.metrics import member_figures
 from kvorum.node.links.stats import Figures
 from kvorum.runtime.side_thread import RunAside
@@ -63,8 +63,8 @@ class Scrapes:
 
         def work() -> tuple[bytes, bytes]:
             # here, for the sake of members that nobody scrapes: see metrics_page
-            from kvorum.node.front.http.metrics_page import render
-            from kvorum.node.front.http.process_figures import figures_of
+            from kvorum.node.front.http.exporter import render
+            from kvorum.node.front.http.process_metrics import figures_of
 
             page = render(by_process, member.processes(), {**figures, **figures_of(member.pids())})
             return page, gzip.compress(page, GZIP_LEVEL, mtime=0) if any(zipped) else b""

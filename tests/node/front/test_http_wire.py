@@ -13,12 +13,12 @@ import pytest
 from kvorum.json.gateway import JsonGateway
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import HealthChecks
-from kvorum.node.front.http.http_pages import ClientHttp, Pages
+from kvorum.node.front.http.routes import ClientHttp, Pages
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, WatchRequest, WatchResponse
 from kvorum.wire.server import Server
 from kvorum.wire.server_connection import CancelReason
 from tests.http_fake import FakeStreams, FakeUnary, run_inline
-from tests.node.front.http.test_http_pages import FakeMember
+from tests.node.front.http.test_routes import FakeMember
 
 WAIT_S = 10.0
 PUT, WATCH = "/etcdserverpb.KV/Put", "/etcdserverpb.Watch/Watch"

@@ -16,9 +16,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.json.routes import METHODS
+from kvorum.node.front.http.exporter import render
 from kvorum.node.front.http.metrics import client_request_figures, grpc_figures, grpc_type, member_figures
-from kvorum.node.front.http.metrics_page import render
-from kvorum.node.front.http.process_figures import figures_of
+from kvorum.node.front.http.process_metrics import figures_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, Figures, SeriesType, histogram
 from kvorum.wire.server_connection import Route

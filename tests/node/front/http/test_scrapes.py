@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.node.front.http.member_view import States
+from kvorum.node.front.http.interfaces import States
 from kvorum.node.front.http.scrapes import Scrapes
 from kvorum.node.links.frames import Process
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange, HeldThread
-from tests.node.front.http.test_http_pages import FakeMember
+from tests.node.front.http.test_routes import FakeMember
 
 
 class SlowMember(FakeMember):

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from kvorum.node.front.http.metrics_page import render
+from kvorum.node.front.http.exporter import render
 from kvorum.node.links.stats import SERIES
 from kvorum.node.raft.peers import incoming, transport
 from kvorum.node.raft.peers.peer import CLOCK

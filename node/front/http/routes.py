@@ -14,10 +14,10 @@ from kvorum import API_VERSION
 from kvorum.console.files import ROOT as CONSOLE_ROOT
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
-from kvorum.node.front.console.pages import Console
+from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
-from kvorum.node.front.http.member_view import MemberView, States
+from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.scrapes import Scrapes
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import Figures
@@ -140,7 +140,7 @@ class Pages:
         def on_states(states: States) -> None:
             def work() -> bytes:
                 # with the library: see metrics_page
-                from kvorum.node.front.http.process_figures import figures_of
+                from kvorum.node.front.http.process_metrics import figures_of
 
                 return debug_vars(member.member_id, member.command_line(), figures_of(member.pids()), states)
 

@@ -11,7 +11,7 @@ import pytest
 from kvorum.json.gateway import JsonGateway
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import Done, HealthChecks
-from kvorum.node.front.http.http_pages import ClientHttp, MetricsHttp, Pages
+from kvorum.node.front.http.routes import ClientHttp, MetricsHttp, Pages
 from kvorum.node.front.http.scrapes import takes_gzip
 from kvorum.node.links.frames import Process
 from kvorum.pb.rpc_pb2 import AlarmType

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node.front.console.pages import Console
+from kvorum.node.front.console.routes import Console
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange
 
