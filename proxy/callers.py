@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.client.transport.upstream import encode
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.passage import Later, Passage, enter
+from kvorum.proxy.namespaces.response_filter import Later, Passage, enter
 from kvorum.proxy.tenants.tenant import OPEN, Tenant
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, named_user, plain_token

@@ -12,7 +12,7 @@ from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.passage import Later, Passage, Retry
+from kvorum.proxy.namespaces.response_filter import Later, Passage, Retry
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream
 from kvorum.wire.head import Head

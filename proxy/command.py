@@ -99,7 +99,7 @@ def start(**flags: Any) -> int:
     try:
         config = read(flags)
         check(config)
-        from kvorum.proxy.workers import serve  # after the flags are known to be right: it loads the rest
+        from kvorum.proxy.supervisor import serve  # after the flags are known to be right: it loads the rest
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         if flags["enable_pprof"]:

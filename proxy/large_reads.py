@@ -19,7 +19,7 @@ from kvorum.methods import DELETE_RANGE, TXN
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.passage import Later, Passage
+from kvorum.proxy.namespaces.response_filter import Later, Passage
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, is_gone

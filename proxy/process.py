@@ -21,15 +21,15 @@ from kvorum.json.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.console import ConsoleHttp, Use
-from kvorum.proxy.json_calls import streams_for_json, unary_for_json
+from kvorum.proxy.http.console import ConsoleHttp, Use
+from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
+from kvorum.proxy.http.routes import Pages
 from kvorum.proxy.listeners import BACKLOG, BoundSocket
 from kvorum.proxy.metrics import Figures
-from kvorum.proxy.pages import Pages
 from kvorum.proxy.services import Services
-from kvorum.proxy.siblings import Siblings
 from kvorum.proxy.tls import PAGES, connecting, listening
-from kvorum.proxy.worker import Worker
+from kvorum.proxy.worker_context import Worker
+from kvorum.proxy.worker_metrics import Siblings
 from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
@@ -195,7 +195,7 @@ class Proxy:
 
 
 def _render(figures: Figures) -> bytes:
-    from kvorum.proxy.metrics_page import render  # with a large library
+    from kvorum.proxy.http.exporter import render  # with a large library
 
     return render(figures)
 

@@ -36,7 +36,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again
-from kvorum.proxy.namespaces.passage import Later
+from kvorum.proxy.namespaces.response_filter import Later
 from kvorum.ranges import end_of_prefix
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater

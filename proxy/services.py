@@ -22,7 +22,7 @@ from kvorum.client.transport.interfaces import Way
 from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import LEASE_REVOKE
 from kvorum.proxy import calls
-from kvorum.proxy.cache.learning import Learner
+from kvorum.proxy.cache.invalidation import Learner
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, LearningUpstream
 from kvorum.proxy.cache.shared import open_shared
@@ -34,12 +34,12 @@ from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.metrics import Figures, Measure, total
 from kvorum.proxy.registration import MemberList, OwnKey, Registry, registered_value
 from kvorum.proxy.tenants.service import TenantService
-from kvorum.proxy.tenants.shares import Shares
+from kvorum.proxy.tenants.shared_usage import Shares
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import Tracking
 from kvorum.proxy.watch.service import WatchService
-from kvorum.proxy.worker import Worker, knows_certificates
+from kvorum.proxy.worker_context import Worker, knows_certificates
 from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler

@@ -10,12 +10,12 @@ from kvorum.client.transport.interfaces import Way
 from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
-from kvorum.proxy.cache.learning import LESSONS, Learner, header_revision, is_serializable, linearizable
+from kvorum.proxy.cache.invalidation import LESSONS, Learner, header_revision, is_serializable, linearizable
 from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
-from kvorum.proxy.namespaces.passage import Later, Passage
-from kvorum.proxy.namespaces.pieces import ReplyPieces
+from kvorum.proxy.namespaces.range_chunks import ReplyPieces
+from kvorum.proxy.namespaces.response_filter import Later, Passage
 from kvorum.wire import grpc
 from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.head import Head

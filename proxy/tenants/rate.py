@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.proxy.tenants.shares import Column
+from kvorum.proxy.tenants.shared_usage import Column
 
 _SECOND_NS: Final = 10**9
 _NEVER_NS: Final = (1 << 63) - 1

@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again, answer
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.namespaces.passage import Later
+from kvorum.proxy.namespaces.response_filter import Later
 from kvorum.proxy.tenants.leases import LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants

@@ -23,11 +23,11 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.passage import OUTWARDS, Later, Passage, Retry
+from kvorum.proxy.namespaces.response_filter import OUTWARDS, Later, Passage, Retry
 from kvorum.proxy.tenants.leases import TenantLeases
 from kvorum.proxy.tenants.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import ByteRate, TokenBucket
-from kvorum.proxy.tenants.shares import Field, OwnShare, Share
+from kvorum.proxy.tenants.shared_usage import Field, OwnShare, Share
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
 
 OPEN: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from kvorum.errors import Code, Status
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile, Reader
-from kvorum.proxy.tenants.shares import Shares
+from kvorum.proxy.tenants.shared_usage import Shares
 from kvorum.proxy.tenants.tenant import Tenant
 
 

@@ -24,7 +24,7 @@ from kvorum.client.transport.interfaces import UnaryCalls
 from kvorum.errors import Code, Status
 from kvorum.methods import AUTH_STATUS, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest
-from kvorum.proxy.namespaces.passage import Retry
+from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.wire.calls import Fields
 
 MOST_TOKENS: Final = 65536

@@ -34,7 +34,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.namespaces.passage import Retry
+from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.proxy.tenants.namespaces_file import Reader
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import Usage

@@ -17,7 +17,7 @@ from kvorum.wire.routes import ReplyStream
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.group import Group
-    from kvorum.proxy.watch.line import UpstreamWatch
+    from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 
 
 class Wire(ReplyStream, Protocol):

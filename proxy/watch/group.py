@@ -16,8 +16,8 @@ from typing import Final, Protocol
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.watch.batch import Batch, batch_of
 from kvorum.proxy.watch.cohort import Cohort, CohortMember, CohortPhase, Ids, count_of, give, without
-from kvorum.proxy.watch.line import UpstreamWatch
 from kvorum.proxy.watch.spec import FRAGMENT, Spec
+from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 
 KEPT_BYTES: Final = 4 << 20
 """Batches that one group keeps for streams that take nothing now, and for creates that are not answered yet."""

@@ -35,8 +35,8 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort
 from kvorum.proxy.watch.group import ALL_KEPT_BYTES, Group
-from kvorum.proxy.watch.line import Line, UpstreamStream, UpstreamWatch
 from kvorum.proxy.watch.spec import Spec, refusal_text
+from kvorum.proxy.watch.upstream_stream import Line, UpstreamStream, UpstreamWatch
 from kvorum.proxy.watch.versions import keeps_progress_promise, version_of
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire.calls import CallHandler, Fields

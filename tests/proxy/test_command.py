@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.cli.go_flags import run
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.proxy import workers
+from kvorum.proxy import supervisor
 from kvorum.proxy.command import grpc_proxy
 from kvorum.proxy.config import ProxyConfig
 from kvorum.telemetry.log import Logger
@@ -24,7 +24,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[ProxyConfig]:
         configs.append(config)
         return -signal.SIGTERM
 
-    monkeypatch.setattr(workers, "serve", serve)
+    monkeypatch.setattr(supervisor, "serve", serve)
     return configs
 
 

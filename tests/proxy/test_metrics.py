@@ -8,8 +8,8 @@ from prometheus_client import ProcessCollector
 
 from kvorum.errors import Code
 from kvorum.proxy import metrics
+from kvorum.proxy.http.exporter import render
 from kvorum.proxy.metrics import SERIES, add, grpc_figures, total
-from kvorum.proxy.metrics_page import render
 from kvorum.wire.routes import StreamRoute, UnaryRoute
 
 

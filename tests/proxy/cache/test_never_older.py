@@ -28,7 +28,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
     WatchResponse,
 )
-from kvorum.proxy.cache.learning import Learner
+from kvorum.proxy.cache.invalidation import Learner
 from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
 from kvorum.proxy.cache.shared import REGION_BYTES, Shared
 from kvorum.ranges import covers

@@ -15,7 +15,7 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.proxy.tenants.leases import ROUND_S, LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.shares import Shares
+from kvorum.proxy.tenants.shared_usage import Shares
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S
 from kvorum.wire.calls import UnaryDone

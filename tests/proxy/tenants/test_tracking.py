@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.namespaces.passage import Later, Passage
+from kvorum.proxy.namespaces.response_filter import Later, Passage
 from kvorum.proxy.tenants import tenant as tenant_module
 from kvorum.proxy.tenants.namespaces_file import Limits, NamespacesFile, Reader, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants

@@ -15,11 +15,11 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.group import Group
-from kvorum.proxy.watch.line import Line
 from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import refusal_text
 from kvorum.proxy.watch.stream import WatchStream
+from kvorum.proxy.watch.upstream_stream import Line
 from tests.fakes import Head
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
 from tests.proxy.watch.test_coalescing import opened, revisions

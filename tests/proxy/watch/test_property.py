@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvorum import watch_replies
-from kvorum.proxy.watch import batch, group, line, session
+from kvorum.proxy.watch import batch, group, session, upstream_stream
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_alike, finish, play
 from tests.node.watch.oracle import StreamOracle
@@ -35,7 +35,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that every limit is met."""
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
-    monkeypatch.setattr(line, "SEND_BYTES", 50)
+    monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
     monkeypatch.setattr(session, "MOST_ASKS", 3)
     monkeypatch.setattr(session, "RANGES_OF_TXN", 2)
 

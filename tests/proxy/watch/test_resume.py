@@ -11,9 +11,9 @@ from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
-from kvorum.proxy.watch.line import MOST_OPEN_REQUESTS, Line, UpstreamStream, UpstreamWatch
 from kvorum.proxy.watch.session import REFRESH_S
 from kvorum.proxy.watch.spec import Spec
+from kvorum.proxy.watch.upstream_stream import MOST_OPEN_REQUESTS, Line, UpstreamStream, UpstreamWatch
 from kvorum.wire.grpc import Metadata
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.proxy.watch.test_coalescing import opened, revisions

@@ -36,7 +36,14 @@ from kvorum.pb.rpc_pb2 import (
     RangeStreamResponse,
     ResponseHeader,
 )
-from kvorum.proxy.cache.learning import Learner, header_revision, is_serializable, linearizable, lone_key, serializable
+from kvorum.proxy.cache.invalidation import (
+    Learner,
+    header_revision,
+    is_serializable,
+    linearizable,
+    lone_key,
+    serializable,
+)
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, LearningUpstream
 from kvorum.proxy.callers import Caller, Callers

@@ -27,7 +27,7 @@ from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
-from kvorum.proxy.worker import Worker, namespaces_file
+from kvorum.proxy.worker_context import Worker, namespaces_file
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import FdWatch, raise_fd_limit
 from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode, tie_to_parent

@@ -14,8 +14,8 @@ from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
-from kvorum.proxy.console import ConsoleHttp, Use
-from kvorum.proxy.json_calls import streams_for_json, unary_for_json
+from kvorum.proxy.http.console import ConsoleHttp, Use
+from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens

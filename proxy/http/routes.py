@@ -13,8 +13,8 @@ import orjson
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.client.transport.upstream import Upstream
 from kvorum.net.http_paths import redirect
-from kvorum.proxy import health
-from kvorum.proxy.fetch import FetchFailed, fetch
+from kvorum.proxy.http import health
+from kvorum.proxy.http.fetch import FetchFailed, fetch
 from kvorum.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange
 
 METRICS: Final = (b"Content-Type", b"text/plain; version=0.0.4")

@@ -8,8 +8,8 @@ from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import RangeResponse
 from kvorum.proxy.namespaces.calls import strip_range
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.passage import Passage
-from kvorum.proxy.namespaces.pieces import ReplyPieces
+from kvorum.proxy.namespaces.range_chunks import ReplyPieces
+from kvorum.proxy.namespaces.response_filter import Passage
 
 PASSAGE = Passage(Namespace(b"a/"), strip_range)
 

@@ -20,9 +20,9 @@ from kvorum.methods import RANGE
 from kvorum.net.http_paths import redirect
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.json_calls import CALL, JsonConnection
+from kvorum.proxy.http.json_calls import CALL, JsonConnection
+from kvorum.proxy.http.routes import Pages
 from kvorum.proxy.metrics import Figures
-from kvorum.proxy.pages import Pages
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler

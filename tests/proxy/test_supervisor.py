@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvorum.proxy import listeners, workers
+from kvorum.proxy import listeners, supervisor
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import Control
-from kvorum.proxy.worker import Worker
+from kvorum.proxy.worker_context import Worker
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
@@ -45,14 +45,14 @@ class Lives:
             control.ready()
         if life != "ends":
             raise RuntimeError(life)
-        assert isinstance(control, workers._Signals)
+        assert isinstance(control, supervisor._Signals)
         control.received = signal.SIGTERM
 
 
 def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, place: BoundSocket, lives: Lives) -> int:
-    monkeypatch.setattr(workers, "run", lives)
-    monkeypatch.setattr(workers, "RESTART_WAIT_S", 0.0)
-    return workers._serve_alone(Worker(config, 0, None, place, None), LOG)
+    monkeypatch.setattr(supervisor, "run", lives)
+    monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
+    return supervisor._serve_alone(Worker(config, 0, None, place, None), LOG)
 
 
 def test_a_failure_is_followed_by_another_life(

@@ -6,7 +6,7 @@ means the same. So each piece is parsed and checked as a small reply is.
 
 from typing import Final
 
-from kvorum.proxy.namespaces.passage import Passage
+from kvorum.proxy.namespaces.response_filter import Passage
 
 PIECE_BYTES: Final = 64 << 10
 

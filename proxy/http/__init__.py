@@ -1,0 +1,1 @@
+"""The proxy's HTTP endpoints: health, metrics, console and JSON gateway."""
