@@ -78,7 +78,7 @@ damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, trun
 	KVORUM_DAMAGES=$(or $(DAMAGES),500) $(BIN)/python -m pytest --numprocesses=$(or $(JOBS),2) tests/damage/test_sweep.py $(ARGS)
 
 restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
-	$(BIN)/python -m loadtest.rolling_restart $(ARGS)
+	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -2,7 +2,7 @@
 
 Both servers are started in one run and loaded in turn, A B A B; each figure is the median of the rounds. On a machine
 that others share only the ratio within one run means something. Every reply and every event is checked: an error is
-never counted as an answer. Figures, targets and goals are those of loadtest/targets.py.
+never counted as an answer. Figures, targets and goals are those of loadtest/suite/targets.py.
 
 The production cases run first and need Go. They print each step as kvorum/etcd=ratio: time and CPU in s, latency in ms,
 totals in MiB. Results are saved after every round.
@@ -25,19 +25,33 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from kvorum.runtime.fd_limits import raise_fd_limit
-from loadtest import processes, report
-from loadtest.client_bench import ClientBench, of_clients
-from loadtest.cluster_bench import ClusterBench, both_clusters
-from loadtest.gateway_bench import GatewayBench, of_gateways
 from loadtest.generators import go_load
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, reference_tool, running, use_etcd
 from loadtest.harness.slow_sync import Unsupported
-from loadtest.import_bench import ImportBench, of_imports
-from loadtest.launcher import Kind, Server, reference_tool, running, use_etcd
-from loadtest.loads import FULL, LIST_KEYS, LOADS, MIB, QUICK, Load, Measured, Sizes, fan_out, fill, h2load, own_load
-from loadtest.proxy_bench import WATCHERS, ProxyBench, of_proxies
+from loadtest.suite import report
+from loadtest.suite.client_bench import ClientBench, of_clients
+from loadtest.suite.cluster_bench import ClusterBench, both_clusters
+from loadtest.suite.gateway_bench import GatewayBench, of_gateways
+from loadtest.suite.import_bench import ImportBench, of_imports
+from loadtest.suite.loads import (
+    FULL,
+    LIST_KEYS,
+    LOADS,
+    MIB,
+    QUICK,
+    Load,
+    Measured,
+    Sizes,
+    fan_out,
+    fill,
+    h2load,
+    own_load,
+)
 from loadtest.suite.production_bench import ProductionBench, Round
-from loadtest.targets import CASES, judge
-from loadtest.tool_bench import ToolBench, of_tools
+from loadtest.suite.proxy_bench import WATCHERS, ProxyBench, of_proxies
+from loadtest.suite.targets import CASES, judge
+from loadtest.suite.tool_bench import ToolBench, of_tools
 
 
 def idle(server: Server, seconds: float) -> Measured:

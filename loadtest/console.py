@@ -14,9 +14,9 @@ import statistics
 import time
 from typing import Final
 
-from loadtest import processes
-from loadtest.cluster import running_cluster
-from loadtest.launcher import Kind, Server
+from loadtest.harness import processes
+from loadtest.harness.cluster import running_cluster
+from loadtest.harness.launcher import Kind, Server
 
 SETTLE_S: Final = 12.0
 """Until the first samples are there and the pages ask at their usual pace."""

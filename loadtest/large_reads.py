@@ -18,8 +18,8 @@ import grpc
 
 from kvorum import TLS, Client, EtcdError, methods
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse, RangeRequest
-from loadtest import processes
-from loadtest.secure_cluster import PASSWORD, running_secure_cluster
+from loadtest.harness import processes
+from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 
 VALUE_BYTES = 10_000
 PUT_INTERVAL_S = 0.005

@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.launcher import Kind, running
+from loadtest.harness.launcher import Kind, running
 
 ALONE_S = 3.0
 

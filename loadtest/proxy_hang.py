@@ -17,11 +17,11 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.runtime.fd_limits import raise_fd_limit
 from kvorum.wire import grpc
 from kvorum.wire.client import Channel
-from loadtest import processes
-from loadtest.launcher import Kind, Server, running
-from loadtest.loads import MIB
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, running
+from loadtest.harness.proxies import running_proxy
 from loadtest.messages import put_request
-from loadtest.proxies import running_proxy
+from loadtest.suite.loads import MIB
 
 
 class HangError(Exception):

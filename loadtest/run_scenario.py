@@ -15,9 +15,9 @@ from datetime import datetime
 from pathlib import Path
 
 from kvorum.durations import parse_duration_ns
-from loadtest.cluster import running_cluster
-from loadtest.launcher import Kind
-from loadtest.proxies import running_gateway, running_proxy
+from loadtest.harness.cluster import running_cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.proxies import running_gateway, running_proxy
 
 ROOT = Path(__file__).resolve().parent.parent
 SCENARIOS = Path(__file__).with_name("scenarios")

@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import median, quantiles
 
-from loadtest import processes
-from loadtest.generator import drive, fresh_puts
-from loadtest.h2_client import Connection
-from loadtest.launcher import Kind, Server, reference_tool, running
+from loadtest.generators.generator import drive, fresh_puts
+from loadtest.generators.h2_client import Connection
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, reference_tool, running
 
 PUT = b"/etcdserverpb.KV/Put"
 MIB = 1 << 20

@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 from kvorum import methods
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
-from loadtest.launcher import Kind, Server, running
-from loadtest.loads import LOADS, own_load
+from loadtest.harness.launcher import Kind, Server, running
+from loadtest.suite.loads import LOADS, own_load
 
 
 def grant(key: bytes, end: bytes) -> Message:

@@ -10,7 +10,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from loadtest.launcher import COMPILED
+from loadtest.harness.launcher import COMPILED
 from tests.live import is_live, is_long
 from tests.scheduling import Controller, Worker
 from tests.seeds import FRESH, seed

@@ -13,9 +13,9 @@ STARTERS = frozenset(
     {
         "subprocess",
         "multiprocess",
-        "loadtest.launcher",
-        "loadtest.cluster",
-        "loadtest.proxies",
+        "loadtest.harness.launcher",
+        "loadtest.harness.cluster",
+        "loadtest.harness.proxies",
         "kvorum.node.processes.supervisor",
         "kvorum.node.raft.snapshots.sending",
     }

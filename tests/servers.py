@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.cluster import Cluster, running_cluster
-from loadtest.launcher import Kind, Server, running
-from loadtest.proxies import running_gateway, running_proxy
+from loadtest.harness.cluster import Cluster, running_cluster
+from loadtest.harness.launcher import Kind, Server, running
+from loadtest.harness.proxies import running_gateway, running_proxy
 
 SUBJECT = Kind(os.environ.get("KVORUM_SUBJECT", "kvorum"))
 

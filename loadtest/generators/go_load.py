@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvorum import TLS
-from loadtest import processes
-from loadtest.launcher import COMPILED, Server
+from loadtest.harness import processes
+from loadtest.harness.launcher import COMPILED, Server
 
 SOURCE = Path(__file__).with_name("realload")
 NEEDS_GO = "the production load uses etcd's Go client: install Go 1.26 or later and put `go` on PATH"

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from loadtest import processes
-from loadtest.launcher import Server
+from loadtest.harness import processes
+from loadtest.harness.launcher import Server
 
 
 class Footprint(NamedTuple):

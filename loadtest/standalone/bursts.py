@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager
 from kvorum import AsyncClient
 from kvorum.client import api
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest, WatchCreateRequest
-from loadtest.launcher import Kind
-from loadtest.secure_cluster import PASSWORD, SecureCluster, running_secure_cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, running_secure_cluster
 
 TIMEOUT_S = 600
 WATCHES = 21

@@ -10,12 +10,12 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from loadtest import processes
 from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
+from loadtest.harness import processes
 from loadtest.harness.footprint import disk_bytes, footprint
-from loadtest.launcher import Kind, Server, use_etcd
-from loadtest.report import number, save
-from loadtest.secure_cluster import disposable_cluster
+from loadtest.harness.launcher import Kind, Server, use_etcd
+from loadtest.harness.secure_cluster import disposable_cluster
+from loadtest.suite.report import number, save
 
 KEY_BYTES = len("/registry/pods/ns-000/pod-00000000")
 QUIET_BYTES_PER_S = 1 << 20

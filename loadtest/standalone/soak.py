@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
 from loadtest.harness.footprint import footprint
-from loadtest.launcher import Kind
-from loadtest.report import number, save
-from loadtest.secure_cluster import disposable_cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.secure_cluster import disposable_cluster
+from loadtest.suite.report import number, save
 
 # Disk use is a sawtooth of WAL segments and RocksDB compactions, and p99 depends on the machine's other work.
 ALLOWED_GROWTH = {"memory MiB": 0.1, "disk MiB": 0.2, "p99 ms": 0.5}

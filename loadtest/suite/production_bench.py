@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from loadtest.generators.go_load import MEMBER_FLAGS, SETTLE_S, GoLoad
 from loadtest.harness.footprint import footprint
-from loadtest.launcher import Kind
-from loadtest.loads import Measured
-from loadtest.report import number
-from loadtest.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
+from loadtest.suite.loads import Measured
+from loadtest.suite.report import number
 
 USER = "apiserver"
 SYNC_DELAY_S = 0.002

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.servers import kvorum_server, reference_server
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from loadtest.launcher import Server, reference_tool, server_environment, wait_until
+from loadtest.harness.launcher import Server, reference_tool, server_environment, wait_until
 
 TIMEOUT_S = 30.0
 

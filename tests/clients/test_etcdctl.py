@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutResponse, RangeRequest, RangeResponse
-from loadtest.launcher import Server, reference_tool, wait_until
+from loadtest.harness.launcher import Server, reference_tool, wait_until
 from tests.calls import Api
 from tests.clients.etcdctl import Running, comparable, run
 from tests.servers import start_kvorum, start_reference

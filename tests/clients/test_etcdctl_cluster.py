@@ -14,8 +14,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.pb.rpc_pb2 import MemberListRequest, MemberRemoveRequest, StatusRequest
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.clients.etcdctl import Said, comparable, run
 from tests.servers import start_kvorum_cluster, start_reference_cluster

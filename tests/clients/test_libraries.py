@@ -16,7 +16,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.servers import SUBJECT
 

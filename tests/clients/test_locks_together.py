@@ -9,7 +9,7 @@ import etcd_client
 
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.clients.etcdctl import run
 

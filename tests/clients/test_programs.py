@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 
 curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")

@@ -6,8 +6,8 @@ import pytest
 
 from kvorum.client.exceptions import TOKEN_REFUSED
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
-from loadtest.cluster import running_cluster
-from loadtest.launcher import Kind
+from loadtest.harness.cluster import running_cluster
+from loadtest.harness.launcher import Kind
 from tests.calls import Api
 from tests.console.chromium import PATIENCE_MS, needs_chromium
 from tests.servers import start_proxy

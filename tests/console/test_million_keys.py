@@ -7,7 +7,7 @@ import pytest
 from kvorum.node.apply.mvcc.message import key_value
 from kvorum.node.apply.mvcc.rows import mark
 from kvorum.node.backup.writer import write_database
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.console.chromium import PATIENCE_MS, needs_chromium
 from tests.kvorum.utl.commands import restore
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Final
 
-from loadtest import processes
-from loadtest.cluster import Cluster, RefusedError
-from loadtest.launcher import Server, wait_until
-from loadtest.peer_links import PeerLinks
+from loadtest.harness import processes
+from loadtest.harness.cluster import Cluster, RefusedError
+from loadtest.harness.launcher import Server, wait_until
+from loadtest.harness.peer_links import PeerLinks
 from tests.crash.clients import Lives
 
 RECOVERY_S = 30.0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 
 _HOLD = 'mount -t tmpfs -o "size=$1,mode=700" kvorum-test "$2" && echo mounted && exec cat'
 

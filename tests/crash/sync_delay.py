@@ -4,7 +4,7 @@ import os
 import random
 from pathlib import Path
 
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 
 HOOK = Path(__file__).with_name("sync_hook")
 

@@ -13,9 +13,9 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from loadtest import processes
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness import processes
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, wait_until
 from tests.crash.clients import Clients, Lives
 from tests.crash.faults import Scene, drawn, lasting
 from tests.crash.sync_delay import SyncDelay

@@ -15,8 +15,8 @@ import pytest
 
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import RangeRequest
-from loadtest import processes
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.crash.clients import PREFIX, Clients, Lives
 from tests.crash.sync_delay import SyncDelay

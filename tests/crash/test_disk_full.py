@@ -24,9 +24,9 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
 )
 from kvorum.ranges import end_of_prefix
-from loadtest import processes
-from loadtest.cluster import Cluster
-from loadtest.launcher import READY_TIMEOUT_S, Kind, Server, wait_until
+from loadtest.harness import processes
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, wait_until
 from tests.calls import OK, Api
 from tests.crash.small_disk import ServerOnDisk, SmallDisk, on_small_disk
 from tests.servers import start_kvorum

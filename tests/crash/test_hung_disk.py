@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from loadtest import processes
-from loadtest.cluster import Cluster, RefusedError, ask
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness import processes
+from loadtest.harness.cluster import Cluster, RefusedError, ask
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.crash.sync_delay import SyncDelay
 
 

@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 
 ALL = RangeRequest(key=b"\0", range_end=b"\0", count_only=True)

@@ -11,8 +11,8 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
-from loadtest import processes
-from loadtest.launcher import Server, wait_until
+from loadtest.harness import processes
+from loadtest.harness.launcher import Server, wait_until
 from tests.calls import OK, Api
 from tests.servers import start_kvorum
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.crash.clients import PREFIX, Clients, Lives
 from tests.crash.verify import problems

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import HashKVRequest, RangeRequest, WatchCreateRequest, WatchRequest
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.crash.clients import END, PREFIX, Clients
 from tests.linearizability.check import check

@@ -10,7 +10,7 @@ from kvorum.cli.commands import run
 from kvorum.ctl.commands import ROOT as CTL
 from kvorum.errors import ApiError, Code
 from kvorum.pb import rpc_pb2 as rpc
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import OK, Api
 from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import fill, hash_kv, restore, save, token, tool, write_with_users

@@ -24,8 +24,8 @@ from kvorum.utl.files import told
 from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 from kvorum.utl.stopped_member import read_store
-from loadtest.cluster import RefusedError, ask
-from loadtest.launcher import Kind, Server
+from loadtest.harness.cluster import RefusedError, ask
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save

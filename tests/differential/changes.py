@@ -5,7 +5,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvorum.errors import Status
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import Api
 from tests.servers import SUBJECT
 

@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.differential import behind_proxy
 from tests.differential.realm import Realm
 from tests.differential.side import Side

@@ -36,7 +36,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchProgressRequest,
     WatchRequest,
 )
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import KeepAliveStream, WatchStream
 from tests.differential import exceptions
 from tests.differential.spread import Spread

@@ -26,7 +26,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseLeasesRequest,
     LeaseRevokeRequest,
 )
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import Api
 
 ROOT = "root"

@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.ranges import end_of_prefix
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api, WatchStream
 from tests.differential.behind_proxy import Elsewhere
 from tests.differential.exceptions import EXCEPTIONS

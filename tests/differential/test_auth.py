@@ -13,7 +13,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.ranges import FROM_KEY
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import OK, Api
 from tests.differential.side import Side, delete_op, differs, put_op, range_op, txn_op
 from tests.servers import start, start_behind

@@ -31,8 +31,8 @@ from kvorum.pb.rpc_pb2 import (
     StatusResponse,
     TxnRequest,
 )
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.differential.changes import ask_for_change
 from tests.differential.side import differs

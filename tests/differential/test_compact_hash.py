@@ -16,7 +16,7 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.differential.side import Side, canceled, delete_op, differs, events, put_op
 
 EMPTY_HASH = 1_084_519_789

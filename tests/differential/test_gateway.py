@@ -10,7 +10,7 @@ from typing import IO, Any
 import pytest
 
 from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, StatusRequest
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.differential.side import Side, differs
 from tests.servers import start
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum import API_VERSION
 from kvorum.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, MemberListRequest, StatusRequest
-from loadtest.launcher import Kind, Port, Server, wait_until
+from loadtest.harness.launcher import Kind, Port, Server, wait_until
 from tests.calls import Api
 from tests.differential.side import Side, differs
 from tests.differential.test_gateway import Answer, ask

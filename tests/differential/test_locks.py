@@ -16,7 +16,7 @@ from kvorum.pb.election_pb2 import (
 )
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import LeaseRevokeRequest, LeaseTimeToLiveRequest, RangeRequest
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import OK, Pending
 from tests.differential.side import Side
 

@@ -30,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import OK
 from tests.differential.side import Side, delete_op, differs, events, put_op, range_op, txn_op
 from tests.servers import start

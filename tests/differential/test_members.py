@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import (
     MoveLeaderRequest,
     StatusRequest,
 )
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.launcher import Kind, wait_until
 from tests.differential.changes import ask_for_change
 from tests.differential.side import Side, differs
 from tests.servers import start

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.pb.rpc_pb2 import CompactionRequest, HashKVRequest, PutRequest, RangeRequest, TxnRequest
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import Api
 from tests.differential.side import put_op, range_op
 from tests.servers import SUBJECT, start_kvorum_cluster

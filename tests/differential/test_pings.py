@@ -4,8 +4,8 @@ import socket
 import ssl
 from contextlib import closing, suppress
 
-from loadtest.h2_client import ACK, GOAWAY, PING, PREFACE, SETTINGS, frame
-from loadtest.launcher import Kind, Port
+from loadtest.generators.h2_client import ACK, GOAWAY, PING, PREFACE, SETTINGS, frame
+from loadtest.harness.launcher import Kind, Port
 from tests.servers import start
 
 PINGS = 40

@@ -25,7 +25,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.launcher import Kind, Port, Server, reference_tool, wait_until
+from loadtest.harness.launcher import Kind, Port, Server, reference_tool, wait_until
 from tests.calls import OK
 from tests.clients.etcdctl import environment
 from tests.differential.realm import Realm, read

@@ -29,7 +29,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.calls import OK, Api, WatchStream
 from tests.differential.realm import Realm, both, read
 from tests.differential.side import differs, events

@@ -16,7 +16,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.calls import WatchStream
 from tests.differential.side import Side, batches, delete_op, differs, events, put_op
 from tests.servers import start

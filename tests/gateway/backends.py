@@ -15,7 +15,7 @@ from typing import Any, Self
 import orjson
 import pytest
 
-from loadtest.launcher import Kind, Port, reference_tool, wait_until
+from loadtest.harness.launcher import Kind, Port, reference_tool, wait_until
 from tests.servers import SUBJECT
 
 ROOT = Path(__file__).parents[2]

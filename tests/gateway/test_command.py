@@ -9,7 +9,7 @@ import pytest
 from kvorum.gateway import command, process
 from kvorum.gateway.config import GatewayConfig
 from kvorum.runtime.exit import StartFailed
-from loadtest.launcher import reference_tool
+from loadtest.harness.launcher import reference_tool
 
 OWN = (
     "SRV or endpoint (127.0.0.1:23790->127.0.0.1:23790) should not resolve to the gateway listen addr (127.0.0.1:23790)"

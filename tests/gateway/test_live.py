@@ -17,7 +17,7 @@ import pytest
 
 from kvorum.gateway.relay import FREE_PIPES_MAX
 from kvorum.net.self_signed import write_certificate
-from loadtest.launcher import Kind, Port, wait_until
+from loadtest.harness.launcher import Kind, Port, wait_until
 from tests.gateway.backends import (
     ACTIVATED,
     DEACTIVATED,

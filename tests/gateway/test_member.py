@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from loadtest.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, reference_tool
 from tests.gateway.backends import TIMEOUT_S, GatewayProcess
 
 

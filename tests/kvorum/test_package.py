@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [line[1:] for line in ROOT.joinpath(".dockerignore").read_text().splitlines() if line.startswith("!")]

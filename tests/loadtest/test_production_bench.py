@@ -8,14 +8,15 @@ import time
 
 import pytest
 
-from loadtest import bench, launcher, processes
+from loadtest import bench
 from loadtest.generators import go_load
+from loadtest.harness import launcher, processes
 from loadtest.harness.footprint import disk_bytes
+from loadtest.harness.launcher import Kind, reference_tool, use_etcd
 from loadtest.harness.slow_sync import Unsupported, slow_syncs
-from loadtest.launcher import Kind, reference_tool, use_etcd
 from loadtest.standalone.soak import ALLOWED_GROWTH, trends
 from loadtest.suite.production_bench import STEPS, ProductionBench
-from loadtest.targets import FIGURES
+from loadtest.suite.targets import FIGURES
 
 
 @pytest.fixture(autouse=True)

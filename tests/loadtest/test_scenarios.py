@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
 from loadtest import run_scenario
-from loadtest.launcher import Port, wait_until
+from loadtest.harness.launcher import Port, wait_until
 from tests.servers import start_kvorum
 
 TIMEOUT_S = 120.0

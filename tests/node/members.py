@@ -13,8 +13,8 @@ from typing import Any
 
 import orjson
 
-from loadtest.launcher import server_environment, wait_until
-from loadtest.processes import alive, children, tree
+from loadtest.harness.launcher import server_environment, wait_until
+from loadtest.harness.processes import alive, children, tree
 
 ROOT = Path(__file__).parents[2]
 ROLES = ("apply", "raft", "watch", "front")

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from kvorum.net.self_signed import write_certificate
-from loadtest.cluster import Cluster, RefusedError, ask, running_cluster, status
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster, status
+from loadtest.harness.launcher import Kind, Server, wait_until
 
 PATIENCE_S = 15.0
 REMOVED = "the member has been permanently removed from the cluster"

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
-from loadtest import processes
-from loadtest.launcher import Kind, Server, wait_until
-from loadtest.proxies import Gateway, Proxy
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, wait_until
+from loadtest.harness.proxies import Gateway, Proxy
 from tests import confined
 from tests.calls import Api
 

@@ -9,9 +9,9 @@ import pytest
 from kvorum import TLS, Client, Unavailable
 from kvorum.gateway.balance import Endpoint
 from kvorum.gateway.verify import verifier
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind
-from loadtest.proxies import Gateway, Proxy
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.proxies import Gateway, Proxy
 from tests.node.raft.peers.certificates import Authority
 
 LOOPBACKS = ["127.0.0.1", *(["[::1]"] if Path("/proc/net/if_inet6").exists() else [])]

@@ -10,8 +10,8 @@ import orjson
 import pytest
 
 from kvorum.net.self_signed import write_certificate
-from loadtest.cluster import ask
-from loadtest.launcher import READY_TIMEOUT_S, Kind, Server, reference_tool, running, wait_until
+from loadtest.harness.cluster import ask
+from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Server, reference_tool, running, wait_until
 
 TOKEN = "6c007a14"
 SIZE = f"/_etcd/registry/{TOKEN}/_config/size"

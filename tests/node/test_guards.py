@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import start_kvorum
 

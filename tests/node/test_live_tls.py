@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from loadtest.launcher import Port, Server, reference_tool, wait_until
+from loadtest.harness.launcher import Port, Server, reference_tool, wait_until
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority, Files
 from tests.servers import SUBJECT

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.cluster import Cluster, ask, running_cluster, status
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.cluster import Cluster, ask, running_cluster, status
+from loadtest.harness.launcher import Kind, Server, wait_until
 
 PATIENCE_S = 30.0
 VALUE_BYTES = 1_000_000

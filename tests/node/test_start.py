@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.node import __main__ as command
 from kvorum.node.processes.supervisor import Ending
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 from tests.node.members import READY, ROOT, TIMEOUT_S, Member
 
 PEERS = "--listen-peer-urls=unix://p.sock"

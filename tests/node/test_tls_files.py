@@ -10,7 +10,7 @@ import orjson
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 from tests.node.members import ROOT, TIMEOUT_S
 from tests.node.raft.peers.certificates import Authority, Files
 

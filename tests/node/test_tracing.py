@@ -16,7 +16,7 @@ pytest.importorskip("opentelemetry.sdk", reason="kvorum[tracing] is not installe
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2, trace_service_pb2_grpc
 
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import yaml
 
-from loadtest.cluster import Cluster
-from loadtest.launcher import wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import wait_until
 from ops import certificates
 from tests.ops.cluster_objects import CERT_MANAGER, machines
 from tests.ops.control_plane import MISSING, ControlPlane, running_control_plane

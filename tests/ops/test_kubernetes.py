@@ -13,8 +13,8 @@ import pytest
 
 from kvorum import Client, EtcdError
 from kvorum.wire.tls import client_context
-from loadtest import processes
-from loadtest.launcher import Port, wait_until
+from loadtest.harness import processes
+from loadtest.harness.launcher import Port, wait_until
 from ops.kubernetes.start_member import Pods, decide
 from tests.node.raft.peers.certificates import Authority
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from loadtest import processes
-from loadtest.cluster import ask
-from loadtest.launcher import Kind, Port, reference_tool, wait_until
+from loadtest.harness import processes
+from loadtest.harness.cluster import ask
+from loadtest.harness.launcher import Kind, Port, reference_tool, wait_until
 from ops.local_cluster import ClusterError, prepare
 from tests.servers import SUBJECT
 

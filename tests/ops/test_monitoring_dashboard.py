@@ -16,9 +16,9 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, LeaseGrantRequest, PutRequest, RangeRequest
-from loadtest.cluster import Cluster, running_cluster
-from loadtest.launcher import Kind, Port, wait_until
-from loadtest.proxies import running_gateway, running_proxy
+from loadtest.harness.cluster import Cluster, running_cluster
+from loadtest.harness.launcher import Kind, Port, wait_until
+from loadtest.harness.proxies import running_gateway, running_proxy
 from tests.calls import Api
 
 FOLDER = Path(__file__).parents[2] / "ops" / "monitoring"

@@ -4,7 +4,7 @@ import orjson
 
 from kvorum.errors import EMPTY_KEY, Code
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum, start_proxy
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.pb.rpc_pb2 import PutRequest
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 

@@ -12,7 +12,7 @@ from kvorum.wire.head import Head
 from kvorum.wire.routes import CancelReason
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
-from loadtest import processes
+from loadtest.harness import processes
 from tests.kvorum.wire.serving import Serving
 from tests.servers import start_proxy
 

@@ -14,8 +14,8 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     StatusRequest,
 )
-from loadtest.cluster import Cluster, status
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.cluster import Cluster, status
+from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum_cluster, start_proxy
 

@@ -13,8 +13,8 @@ from kvorum import methods
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeStreamResponse, TxnRequest, WatchRequest
 from kvorum.wire import frames
 from kvorum.wire.client import Channel
-from loadtest import processes
-from loadtest.launcher import Server
+from loadtest.harness import processes
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.kvorum.wire.peer import ServerPeer
 from tests.servers import start_kvorum, start_proxy

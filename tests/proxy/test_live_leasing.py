@@ -16,7 +16,7 @@ from kvorum.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.servers import start_proxy
 

@@ -7,9 +7,9 @@ import signal
 import pytest
 
 from kvorum.pb.rpc_pb2 import PutRequest
-from loadtest import processes
-from loadtest.launcher import Server, wait_until
-from loadtest.proxies import Proxy
+from loadtest.harness import processes
+from loadtest.harness.launcher import Server, wait_until
+from loadtest.harness.proxies import Proxy
 from tests.calls import Api
 from tests.servers import SUBJECT, start_kvorum, start_proxy
 

@@ -12,7 +12,7 @@ from kvorum.pb.rpc_pb2 import (
     StatusRequest,
     TxnRequest,
 )
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 

@@ -19,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import OK, Api
 from tests.differential.realm import Realm, both, read
 from tests.servers import start_kvorum, start_proxy

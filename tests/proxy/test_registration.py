@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.registration import OwnKey, Registry, registered_member, registered_value
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.fakes import Clock
 from tests.proxy.fakes import FakeUpstream

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 
 REPOSITORY = Path(__file__).parents[2]
 

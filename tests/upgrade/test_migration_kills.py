@@ -6,7 +6,7 @@ from contextlib import closing
 from random import Random
 
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 from tests.seeds import seed

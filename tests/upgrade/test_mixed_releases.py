@@ -5,8 +5,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from loadtest.cluster import Cluster, RefusedError, ask
-from loadtest.launcher import Kind
+from loadtest.harness.cluster import Cluster, RefusedError, ask
+from loadtest.harness.launcher import Kind
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
 
 

@@ -14,8 +14,8 @@ from itertools import count, takewhile
 import pytest
 
 from kvorum import TLS, Client, EtcdError, __version__
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, wait_until
 from ops.certificates import Authority, Validity, Wanted
 from tests.servers import ALWAYS
 from tests.upgrade.releases import PREVIOUS, export, install, release_of

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum import Client
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.servers import kvorum_server, reference_server
 
 __all__ = ["kvorum_server", "reference_server"]

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 
 
 def secure_server(kind, folder, shown, trusted):

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from loadtest.launcher import running
+from loadtest.harness.launcher import running
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT

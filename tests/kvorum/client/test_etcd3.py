@@ -9,7 +9,7 @@ import pytest
 from kvorum import InvalidRequest, LoginFailed, etcd3
 from kvorum.etcd3 import exceptions
 from kvorum.etcd3.events import DeleteEvent, PutEvent
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.kvorum.client.recipes.test_locks import until
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority

@@ -8,7 +8,7 @@ import pytest
 from kvorum import AsyncClient, Client, Refused
 from kvorum.client import api
 from kvorum.pb.rpc_pb2 import RangeRequest
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.servers import start_kvorum
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Timeout
 from kvorum.pb import rpc_pb2 as rpc
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.servers import start_gateway
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import AsyncClient, Client, Compacted, LockLost, Timeout
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.servers import start, start_proxy
 
 

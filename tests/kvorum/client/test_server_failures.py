@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum import TLS, AsyncClient, Client, NoSpace, Timeout
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.kvorum.client.secure import secure_server
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_reference

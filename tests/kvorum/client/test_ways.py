@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from kvorum import AsyncClient, Client, Put
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import run
 from tests.servers import start_gateway, start_proxy
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.launcher import Server, wait_until
 from tests.clients.etcdctl import TIMEOUT_S, environment
 from tests.kvorum.ctl.side_by_side import OURS
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from loadtest.launcher import Port, Server, reference_tool
+from loadtest.harness.launcher import Port, Server, reference_tool
 from tests.clients import etcdctl
 from tests.clients.etcdctl import TIMEOUT_S, Said, environment
 

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import start_reference

@@ -14,8 +14,8 @@ from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands import scratch
 from kvorum.ctl.subcommands.benchmark_loads import PERCENTILES, Benchmark, Latencies
 from kvorum.errors import Code
-from loadtest.launcher import wait_until
-from loadtest.secure_cluster import PASSWORD, running_secure_cluster
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS
 from tests.servers import ALWAYS, start_kvorum

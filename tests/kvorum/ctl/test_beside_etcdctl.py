@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.kvorum.ctl.side_by_side import NOWHERE, NOWHERE_ELSE, OURS, THEIRS, comparable, run
 from tests.servers import start_reference
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.cli.completion import candidates
 from kvorum.ctl.commands import ROOT
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import OURS
 from tests.kvorum.ctl.terminals import read

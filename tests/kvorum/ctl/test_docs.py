@@ -12,7 +12,7 @@ from kvorum.cli.commands import call
 from kvorum.cli.flags import HelpWanted
 from kvorum.ctl.commands import ROOT as CTL
 from kvorum.utl.command import ROOT as UTL
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.kvorum.ctl.sessions import BACKGROUND, Shell, sessions
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT, start_kvorum

@@ -1,6 +1,6 @@
 """`kvorumctl downgrade`, which `etcdctl` has since 3.6: so kvorum alone can be asked."""
 
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.kvorum.ctl.side_by_side import OURS, run
 from tests.servers import start_kvorum
 

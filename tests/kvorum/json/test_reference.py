@@ -17,7 +17,7 @@ import pytest
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, JsonRoute
 from kvorum.node.front.http.access import Access
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline
 from tests.servers import start_reference

@@ -14,9 +14,9 @@ import pytest
 from kvorum.runtime import fd_limits
 from kvorum.runtime.fd_limits import WARN_AGAIN_S, FdWatch, fds_in_use, raise_fd_limit
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from loadtest import processes
-from loadtest.launcher import Kind, Server, wait_until
-from loadtest.proxies import Proxy
+from loadtest.harness import processes
+from loadtest.harness.launcher import Kind, Server, wait_until
+from loadtest.harness.proxies import Proxy
 
 WARNING = "80% of file descriptors are used"
 NOWHERE = ["127.0.0.1:1"]

@@ -3,8 +3,8 @@
 import subprocess
 import sys
 
-from loadtest import processes
-from loadtest.launcher import wait_until
+from loadtest.harness import processes
+from loadtest.harness.launcher import wait_until
 
 BURST = """
 from kvorum.runtime import malloc

@@ -13,8 +13,8 @@ import pytest
 
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from loadtest.launcher import Kind, Server
-from loadtest.proxies import Gateway, Proxy
+from loadtest.harness.launcher import Kind, Server
+from loadtest.harness.proxies import Gateway, Proxy
 
 TIMEOUT_S = 30.0
 NOWHERE = ["127.0.0.1:1"]

@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     SnapshotRequest,
 )
-from loadtest.launcher import Kind, Server, reference_tool
+from loadtest.harness.launcher import Kind, Server, reference_tool
 from tests.calls import Api, Metadata
 
 TOOLS = {

@@ -15,7 +15,7 @@ from kvorum.node.apply.mvcc.rows import mark
 from kvorum.node.backup.writer import write_database
 from kvorum.node.datadir import lock
 from kvorum.utl.command import ROOT
-from loadtest.launcher import Kind
+from loadtest.harness.launcher import Kind
 from tests.crash.small_disk import SmallDisk
 from tests.kvorum.utl.commands import TOOLS
 

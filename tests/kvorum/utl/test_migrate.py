@@ -30,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member, token, tool, write_with_users
 from tests.node.backup.log_files import LogFiles, entry, snapshot, state

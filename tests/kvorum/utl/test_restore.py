@@ -19,8 +19,8 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.cluster import Cluster
-from loadtest.launcher import Kind, Server, running, wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, Server, running, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import LEASE, fill, hash_kv, restore, save, token, tool, write_with_users
 

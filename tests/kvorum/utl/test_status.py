@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.tables import size
-from loadtest.launcher import Kind, running
+from loadtest.harness.launcher import Kind, running
 from tests.kvorum.utl.commands import fill, hash_kv, save, tool
 
 KVORUM, REFERENCE = Kind.KVORUM, Kind.REFERENCE

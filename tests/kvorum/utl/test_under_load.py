@@ -6,7 +6,7 @@ from pathlib import Path
 from kvorum.node.backup.hashing import hash_kv
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, HashKVRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
-from loadtest.launcher import Kind, running
+from loadtest.harness.launcher import Kind, running
 from tests.calls import Api
 from tests.kvorum.utl.commands import save
 

@@ -42,7 +42,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
 )
 from kvorum.runtime.lifeline import Lifeline
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MEMBER, batch, founding, normal
 from tests.node.apply.mvcc.store import StoreUnderTest
 from tests.node.apply.shell import FRONT, FakeLinks, Lines, MonotonicClock, answers, get, reads

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvorum.node.backup.page import PAGE_BYTES, Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import write_database
-from loadtest.launcher import reference_tool
+from loadtest.harness.launcher import reference_tool
 
 
 def stored(tmp_path_factory, buckets):

@@ -9,7 +9,7 @@ import orjson
 import pytest
 
 from kvorum.node.flags import Exit, parse
-from loadtest.launcher import reference_tool
+from loadtest.harness.launcher import reference_tool
 
 WORDS = {"failed to verify flags", "discovery failed"}
 

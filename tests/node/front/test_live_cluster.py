@@ -34,8 +34,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from loadtest.cluster import Cluster, status
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.cluster import Cluster, status
+from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api, KeepAliveStream
 from tests.node.front.metrics_table import PUBLISHED, families, labels_of
 from tests.servers import start_kvorum_cluster

@@ -2,8 +2,8 @@
 
 import contextlib
 
-from loadtest.cluster import Cluster, RefusedError, ask, running_cluster, status
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster, status
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.node.start.test_other_data import alarms, change_a_value, said
 
 CORRUPT = (15, "etcdserver: corrupt cluster")

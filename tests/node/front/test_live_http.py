@@ -20,7 +20,7 @@ from wsproto import ConnectionType, WSConnection
 from wsproto.events import AcceptConnection, CloseConnection, Event, Ping, Pong, Request, TextMessage
 
 from kvorum import API_VERSION
-from loadtest.launcher import Kind, Port, Server
+from loadtest.harness.launcher import Kind, Port, Server
 from tests.servers import start_kvorum, start_reference
 
 WAIT_S = 20.0

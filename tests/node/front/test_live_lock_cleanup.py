@@ -8,7 +8,7 @@ from kvorum import Client, EtcdError, methods
 from kvorum.client.api import Method
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvorum import errors
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, RangeRequest
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_kvorum
 

@@ -12,9 +12,9 @@ import pytest
 from kvorum import methods
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchRequest
 from kvorum.wire import frames
-from loadtest import processes
-from loadtest.rolling_restart import restart_in_turn
-from loadtest.secure_cluster import running_secure_cluster
+from loadtest.harness import processes
+from loadtest.harness.secure_cluster import running_secure_cluster
+from loadtest.standalone.rolling_restart import restart_in_turn
 from tests.calls import Api
 from tests.kvorum.wire.peer import Frame, Peer, data, message, request_fields, split
 from tests.servers import ALWAYS, start_kvorum, start_kvorum_cluster, start_proxy

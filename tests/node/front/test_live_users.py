@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
-from loadtest.cluster import Cluster
+from loadtest.harness.cluster import Cluster
 from tests.calls import OK, Api
 from tests.servers import start_kvorum_cluster
 

@@ -12,7 +12,7 @@ from kvorum.node.flags import Start, parse
 from kvorum.node.processes import listeners
 from kvorum.node.processes.child import Listener, Serves
 from kvorum.urls import Url, parse_url
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 
 
 def bind(*texts: str, reuse_port: bool = False) -> list[Listener]:

@@ -22,8 +22,8 @@ from kvorum.node.processes.supervisor import Ending, Supervisor
 from kvorum.node.start.first_start import founder
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from loadtest.launcher import wait_until
-from loadtest.processes import alive
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.processes import alive
 from tests.node.members import READY, ROLES, TIMEOUT_S, Member
 
 MakeMember = Callable[..., Member]

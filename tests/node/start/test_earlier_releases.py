@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.kvorum.utl.commands import hash_kv
 

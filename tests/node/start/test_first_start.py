@@ -17,7 +17,7 @@ from kvorum.pb.rpc_pb2 import MemberAddRequest, MemberListRequest
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_urls
-from loadtest.launcher import Kind, Port, Server
+from loadtest.harness.launcher import Kind, Port, Server
 from tests.calls import Api
 from tests.node.flags.parsed import config as parsed
 from tests.node.flags.test_reference import asked

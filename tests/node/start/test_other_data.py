@@ -4,8 +4,8 @@ import orjson
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
-from loadtest.cluster import ask, running_cluster, status
-from loadtest.launcher import Kind, Server, wait_until
+from loadtest.harness.cluster import ask, running_cluster, status
+from loadtest.harness.launcher import Kind, Server, wait_until
 
 PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}

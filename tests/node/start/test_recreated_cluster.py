@@ -1,7 +1,7 @@
 """A cluster is re-created on the same URLs, one member at a time."""
 
-from loadtest.cluster import ask
-from loadtest.launcher import wait_until
+from loadtest.harness.cluster import ask
+from loadtest.harness.launcher import wait_until
 from tests.servers import start_kvorum_cluster
 
 

@@ -20,7 +20,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchCreateRequest,
     WatchRequest,
 )
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.launcher import Server, wait_until
 from tests.calls import Api
 from tests.servers import start_proxy
 

@@ -14,7 +14,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
 )
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import OK, Api, KeepAliveStream
 from tests.servers import start_kvorum, start_proxy
 

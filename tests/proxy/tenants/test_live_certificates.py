@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from loadtest.launcher import Server, reference_tool
-from loadtest.proxies import Proxy
+from loadtest.harness.launcher import Server, reference_tool
+from loadtest.harness.proxies import Proxy
 from tests.clients.etcdctl import environment
 from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT

@@ -7,8 +7,8 @@ import pytest
 from kvorum import EtcdError
 from kvorum.client import api
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
-from loadtest.launcher import Port, wait_until
-from loadtest.secure_cluster import PASSWORD, running_secure_cluster
+from loadtest.harness.launcher import Port, wait_until
+from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.servers import ALWAYS
 
 FILE = f"""reader: {{user: counter, password: {PASSWORD}}}

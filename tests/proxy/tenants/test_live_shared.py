@@ -19,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api, WatchStream
 from tests.servers import start_proxy
 

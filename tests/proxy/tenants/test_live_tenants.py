@@ -38,8 +38,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest import processes
-from loadtest.launcher import Server
+from loadtest.harness import processes
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 

@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.servers import start, start_proxy
 

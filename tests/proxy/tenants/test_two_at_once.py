@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest
-from loadtest.launcher import Server
+from loadtest.harness.launcher import Server
 from tests.calls import Api
 from tests.servers import start_proxy
 

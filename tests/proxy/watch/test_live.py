@@ -22,8 +22,8 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest.cluster import Cluster
-from loadtest.launcher import Server, wait_until
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Server, wait_until
 from loadtest.proxy_hang import watch_all
 from tests.calls import OK, Api, WatchStream
 from tests.servers import start_kvorum, start_kvorum_cluster, start_proxy

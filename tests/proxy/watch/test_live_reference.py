@@ -19,7 +19,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
 from tests.proxy.watch.test_live import create, events_of
 from tests.servers import start_proxy, start_reference

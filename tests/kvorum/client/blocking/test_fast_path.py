@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import Client, LoginFailed, Unavailable
 from kvorum.client.blocking import connection
-from loadtest.launcher import Port
+from loadtest.harness.launcher import Port
 from tests.servers import start_reference
 
 

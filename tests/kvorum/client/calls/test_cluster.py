@@ -9,7 +9,7 @@ from kvorum.client import api
 from kvorum.client.values import Alarm
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
-from loadtest.launcher import Kind, Server
+from loadtest.harness.launcher import Kind, Server
 from tests.kvorum.client.recipes.test_locks import until
 
 CHANGE_S = 60

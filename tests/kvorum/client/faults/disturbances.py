@@ -8,8 +8,8 @@ import os
 import signal
 import time
 
-from loadtest.launcher import Kind, Port, wait_until
-from loadtest.peer_links import PeerLinks
+from loadtest.harness.launcher import Kind, Port, wait_until
+from loadtest.harness.peer_links import PeerLinks
 from tests.crash import faults
 from tests.crash.clients import Lives
 from tests.kvorum.client.faults.program import TTL_S, TURNS

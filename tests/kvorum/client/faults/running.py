@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from kvorum import Client, EtcdError
-from loadtest.launcher import reference_tool, wait_until
+from loadtest.harness.launcher import reference_tool, wait_until
 from tests.clients.etcdctl import environment
 from tests.kvorum.client.faults.program import TURNS
 

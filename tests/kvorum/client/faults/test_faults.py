@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from kvorum import Client, EtcdError
-from loadtest.launcher import Kind, wait_until
+from loadtest.harness.launcher import Kind, wait_until
 from tests.crash.faults import lasting
 from tests.kvorum.client.faults.disturbances import NEEDED, ClientLinks, Scene, drawn
 from tests.kvorum.client.faults.judge import history, judge_turns, judge_watch, judge_writes

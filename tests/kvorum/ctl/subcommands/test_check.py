@@ -12,7 +12,7 @@ from kvorum.ctl.metrics import parse, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands import check
 from kvorum.ctl.subcommands.check import Load, Times, load_of, verdict
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, run
 from tests.servers import start_kvorum

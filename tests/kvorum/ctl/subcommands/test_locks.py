@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from kvorum import Client
-from loadtest.launcher import wait_until
-from loadtest.processes import alive
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.processes import alive
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_reference

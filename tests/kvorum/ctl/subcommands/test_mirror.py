@@ -9,7 +9,7 @@ from kvorum import AsyncClient, Client
 from kvorum.cli.progress_bar import Progress
 from kvorum.client.values import KeyValue
 from kvorum.ctl.subcommands.mirror import Batch, How, Mirror, Names, differences
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.cli.test_progress_bar import Terminal
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run

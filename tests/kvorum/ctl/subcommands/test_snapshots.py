@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from loadtest.launcher import reference_tool
+from loadtest.harness.launcher import reference_tool
 from tests.kvorum.ctl.side_by_side import OURS, THEIRS, run
 from tests.servers import start_kvorum, start_reference
 

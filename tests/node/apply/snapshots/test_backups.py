@@ -17,7 +17,7 @@ from kvorum.node.backup.summary import Summary, summarize
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_places import Files
 from kvorum.pb.rpc_pb2 import PutRequest
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MachineUnderTest, normal
 from tests.node.apply.shell import Lines
 from tests.node.apply.snapshots.test_checkpoint import aside, puts

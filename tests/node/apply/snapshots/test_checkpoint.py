@@ -16,7 +16,7 @@ from kvorum.node.links.frames import CHECKPOINT
 from kvorum.node.snapshot_places import OUTGOING
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MachineUnderTest, batch, founding, frame, normal
 from tests.node.apply.mvcc.store import finish
 from tests.node.apply.shell import Lines

@@ -36,7 +36,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from loadtest.launcher import wait_until
+from loadtest.harness.launcher import wait_until
 from tests.calls import Api
 from tests.fakes import Sink
 from tests.node.front.calls import make_calls

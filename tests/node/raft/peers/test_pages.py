@@ -10,7 +10,7 @@ import pytest
 from kvorum import API_VERSION
 from kvorum.node.raft.peers.pages import as_json, version_page
 from kvorum.pb.rpc_pb2 import Member
-from loadtest.launcher import Port, reference_tool
+from loadtest.harness.launcher import Port, reference_tool
 from tests.node.raft.peers.members import Place, TestMember, close, run
 
 MEMBERS = [

@@ -1,0 +1,150 @@
+"""One load by one client library, as a program: it imports no other, since most cannot share a process.
+
+    python loadtest/generators/client_load.py LIBRARY CASE ADDRESS COUNT
+
+prints the operations a second and the CPU of this process for each, in microseconds. Libraries: `kvorum`,
+`kvorum-asyncio`, `pyetcd` (python-etcd3 as etcd-sdk-python distributes it), `aetcd`.
+"""
+
+import asyncio
+import sys
+import threading
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import Any
+
+AT_ONCE = 64
+VALUE = "x" * 256
+
+
+def main(library: str, case: str, address: str, count: int) -> None:
+    host, _, port = address.partition(":")
+    if library == "kvorum":
+        from kvorum import Client
+
+        with Client(address, timeout=60) as db:
+            measure(case, count, lambda: db.put("a", VALUE), lambda: db.get("a"), lambda: events_of(db))
+    elif library == "pyetcd":
+        import pyetcd
+
+        old = pyetcd.client(host=host, port=int(port))
+        measure(case, count, lambda: old.put("a", VALUE), lambda: old.get("a"), lambda: old.watch("a")[0])
+    elif library == "kvorum-asyncio":
+        asyncio.run(with_kvorum(case, address, count))
+    else:
+        asyncio.run(with_aetcd(case, host, int(port), count))
+
+
+def events_of(db: Any) -> Iterator[object]:
+    with db.watch("a") as changes:
+        yield None
+        for change in changes:
+            yield from change
+
+
+def measure(case: str, count: int, put: Callable[[], Any], get: Callable[[], Any], watch: Callable[[], Any]) -> None:
+    """A library whose calls block."""
+    put()
+    if case == "events":
+        events = watch()
+        if next(events, None) is not None:
+            count -= 1
+        told(count, lambda: [next(events) for _ in range(count)])
+        return
+    call = put if case.startswith("put") else get
+    left = [AT_ONCE]
+
+    def work() -> None:
+        while left[0] > 0:
+            left[0] -= 1
+            call()
+
+    def run() -> None:
+        threads = [threading.Thread(target=work) for _ in range(1 if case.endswith("-1") else AT_ONCE)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    run()  # what a process does but once does not count
+    left[0] = count
+    told(count, run)
+
+
+def told(count: int, run: Callable[[], object]) -> None:
+    began, cpu = time.perf_counter(), time.process_time()
+    run()
+    say(count, began, cpu)
+
+
+def say(count: int, began: float, cpu: float) -> None:
+    print(count / (time.perf_counter() - began), (time.process_time() - cpu) / count * 1e6, flush=True)
+
+
+async def with_kvorum(case: str, address: str, count: int) -> None:
+    from kvorum import AsyncClient
+
+    async with AsyncClient(address, timeout=60) as db:
+        await measure_asyncio(case, count, lambda: db.put("a", VALUE), lambda: db.get("a"), lambda: changes_of(db))
+
+
+async def changes_of(db: Any) -> AsyncIterator[object]:
+    async with db.watch("a") as changes:
+        yield None
+        async for change in changes:
+            for event in change:
+                yield event
+
+
+async def with_aetcd(case: str, host: str, port: int, count: int) -> None:
+    import aetcd
+
+    async with aetcd.Client(host=host, port=port) as db:
+        value = VALUE.encode()
+
+        async def events() -> AsyncIterator[object]:
+            async for event in await db.watch(b"a"):
+                yield event
+
+        await measure_asyncio(case, count, lambda: db.put(b"a", value), lambda: db.get(b"a"), events)
+
+
+async def measure_asyncio(
+    case: str,
+    count: int,
+    put: Callable[[], Awaitable[Any]],
+    get: Callable[[], Awaitable[Any]],
+    watch: Callable[[], AsyncIterator[Any]],
+) -> None:
+    """A library for asyncio."""
+    await put()
+    if case == "events":
+        events = watch()
+        if await anext(events) is not None:
+            count -= 1
+        began, cpu = time.perf_counter(), time.process_time()
+        for _ in range(count):
+            await anext(events)
+        say(count, began, cpu)
+        return
+    call = put if case.startswith("put") else get
+    left = AT_ONCE
+
+    async def work() -> None:
+        nonlocal left
+        while left > 0:
+            left -= 1
+            await call()
+
+    async def run() -> None:
+        await asyncio.gather(*(work() for _ in range(1 if case.endswith("-1") else AT_ONCE)))
+
+    await run()
+    left = count
+    began, cpu = time.perf_counter(), time.process_time()
+    await run()
+    say(count, began, cpu)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]))

@@ -1,0 +1,101 @@
+"""A cluster as it is deployed: three members, mTLS and authentication, with proxies in front of it."""
+
+import contextlib
+import datetime
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from kvorum import TLS, Client
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import Kind, Server, reference_tool
+from loadtest.harness.proxies import running_proxy
+from loadtest.harness.slow_sync import slow_syncs
+from ops.certificates import AUTHORITY, Validity, Wanted, provide
+
+PASSWORD = "secret"
+
+
+class SecureCluster(Cluster):
+    """The client certificate has no common name, so every client needs a token."""
+
+    def __init__(self, directory: Path, flags: Mapping[str, str], *, kind: Kind = Kind.KVORUM, size: int = 3) -> None:
+        super().__init__(kind, directory, size, flags)
+        self.directory = directory
+        wanted = [Wanted("server", ("127.0.0.1",)), Wanted("client", (), has_common_name=False)]
+        provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+        ca = f"{directory}/{AUTHORITY}.pem"
+        self.tls = TLS(ca, f"{directory}/client.pem", f"{directory}/client.key")
+        self._client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
+        self._server_flags = {
+            "trusted-ca-file": ca,
+            "cert-file": f"{directory}/server.pem",
+            "key-file": f"{directory}/server.key",
+        }
+        mutual = self._server_flags | {"client-cert-auth": "true"}
+        for member in self.members:
+            member.flags = {name: value.replace("http://", "https://") for name, value in member.flags.items()}
+            member.flags |= mutual | {f"peer-{name}": value for name, value in mutual.items()}
+            member.flags |= {
+                "listen-client-urls": f"https://{member.address}",
+                "advertise-client-urls": f"https://{member.address}",
+                "listen-peer-urls": f"https://{member.peer_address}",
+            }
+
+    def enable_auth(self, prefixes: Mapping[str, str]) -> None:
+        """Adds root, and users that may each read and write one prefix."""
+        with Client(self.addresses, tls=self.tls, timeout=30) as client:
+            for user in ("root", *prefixes):
+                client.add_role(user)
+                client.add_user(user, PASSWORD)
+                client.grant_role(user, user)
+            for user, prefix in prefixes.items():
+                client.allow(user, "readwrite", prefix=prefix)
+            client.enable_auth()
+
+    def client(self, addresses: Sequence[str], user: str = "root") -> Client:
+        """kvorum's client for a user."""
+        return Client(addresses, tls=self.tls, user=user, password=PASSWORD, timeout=30)
+
+    def etcdctl(self, addresses: Sequence[str], *arguments: str) -> list[str]:
+        """The command line of etcdctl as root."""
+        endpoints = ",".join(f"https://{address}" for address in addresses)
+        flags = self._client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
+        return [str(reference_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]
+
+    def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
+        """A proxy for all members, with mTLS on both sides."""
+        return running_proxy(self.kind, self.addresses, {**self._client_flags, **self._server_flags, **(flags or {})})
+
+
+@contextlib.contextmanager
+def running_secure_cluster(
+    flags: Mapping[str, str], users: Sequence[str] = (), *, kind: Kind = Kind.KVORUM
+) -> Iterator[SecureCluster]:
+    """A cluster that serves. Besides root it has `users`, each with access to the prefix `USER/`."""
+    with (
+        tempfile.TemporaryDirectory(prefix="kvorum-secure-") as directory,
+        contextlib.closing(SecureCluster(Path(directory), flags, kind=kind)) as cluster,
+    ):
+        cluster.start()
+        cluster.enable_auth({user: f"{user}/" for user in users})
+        yield cluster
+
+
+@contextlib.contextmanager
+def disposable_cluster(
+    kind: Kind, flags: Mapping[str, str], *, size: int = 3, sync_delay_s: float = 0.0
+) -> Iterator[SecureCluster]:
+    """A cluster with authentication disabled. It is killed on exit, which saves flushing data that is then deleted."""
+    with contextlib.ExitStack() as stack:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix=f"{kind.value}-secure-"))
+        cluster = stack.enter_context(contextlib.closing(SecureCluster(Path(directory), flags, kind=kind, size=size)))
+        try:
+            if sync_delay_s:
+                stack.enter_context(slow_syncs(sync_delay_s)).submit(cluster.start).result()
+            else:
+                cluster.start()
+            yield cluster
+        finally:
+            for member in cluster.running:
+                member.kill()

@@ -1,0 +1,188 @@
+"""kvorum's client beside other Python clients of etcd, at one server: cases of `make bench`, and by itself
+
+    python -m loadtest.suite.client_bench
+
+Each library is a process of its own, they take turns, and each figure is the median of the rounds. The others live in
+an environment of their own, which the first run makes from the package index, or which KVORUM_OTHER_CLIENTS names by
+its interpreter. Without them ours runs alone.
+
+Where many calls are under way, or events come as fast as they can, the server limits a fast client, and takes its
+processor from it. So there are the same cases again (`client-alone-…`) at a server that has all answers ready.
+"""
+
+import argparse
+import contextlib
+import math
+import os
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from kvorum import AsyncClient
+from loadtest.generators.stub_server import ready_answers
+from loadtest.harness.launcher import Kind, running
+from loadtest.suite.loads import Measured, Sizes
+
+PROGRAM = Path(__file__).parents[1] / "generators" / "client_load.py"
+ROOT = PROGRAM.parents[1]
+OURS = ("kvorum", "kvorum-asyncio")
+THEIRS = ("pyetcd", "aetcd")
+PACKAGES = ("etcd-sdk-python", "aetcd")
+NAMES = {"pyetcd": "python-etcd3", "aetcd": "aetcd"}
+CASES = {"put-64": 4000, "get-64": 8000, "put-1": 1000, "get-1": 2000, "events": 10000}
+"""Operations of a round. The number in a name is how many are under way at once."""
+
+
+class Comparison(NamedTuple):
+    """What a case of the benchmark lets ours do, and beside whom."""
+
+    case: str
+    ours: str
+    theirs: tuple[str, ...]
+    alone: bool = False
+    """Whether the server has its answers ready."""
+
+
+COMPARISONS = {
+    "client-put": Comparison("put-64", "kvorum-asyncio", THEIRS),
+    "client-get": Comparison("get-64", "kvorum-asyncio", THEIRS),
+    "client-put-threads": Comparison("put-64", "kvorum", ("pyetcd",)),
+    "client-get-threads": Comparison("get-64", "kvorum", ("pyetcd",)),
+    "client-put-serial": Comparison("put-1", "kvorum", THEIRS),
+    "client-get-serial": Comparison("get-1", "kvorum", THEIRS),
+    "client-events": Comparison("events", "kvorum", ("pyetcd",)),
+    "client-alone-put": Comparison("put-64", "kvorum-asyncio", THEIRS, alone=True),
+    "client-alone-get": Comparison("get-64", "kvorum-asyncio", THEIRS, alone=True),
+    "client-alone-get-threads": Comparison("get-64", "kvorum", ("pyetcd",), alone=True),
+    "client-alone-get-serial": Comparison("get-1", "kvorum", THEIRS, alone=True),
+    "client-alone-events": Comparison("events", "kvorum", ("pyetcd",), alone=True),
+    "client-alone-events-asyncio": Comparison("events", "kvorum-asyncio", ("pyetcd",), alone=True),
+}
+
+
+class ClientBench:
+    """The cases of the clients, at one server, and at one that has its answers ready. The other libraries stand in the
+    reference's column."""
+
+    def __init__(self, sizes: Sizes, address: str, ready: str, others: str | None) -> None:
+        self._sizes = sizes
+        self._address = address
+        self._ready = ready
+        self._others = others
+
+    def prepare(self, cases: Sequence[str]) -> None:
+        """Each load writes what it reads."""
+
+    def measure(self, case: str, kind: Kind) -> Measured:
+        """One round of ours, or of each of the others."""
+        comparison = COMPARISONS[case]
+        count = max(64, int(CASES[comparison.case] * self._sizes.share))
+        address, writes = (self._ready, False) if comparison.alone else (self._address, comparison.case == "events")
+        measured: Measured = {}
+        rate, cpu_us = math.nan, math.nan
+        if kind is Kind.KVORUM:
+            rate, cpu_us = load(sys.executable, comparison.ours, comparison.case, address, count, writes)
+        for library in comparison.theirs:
+            if kind is Kind.REFERENCE and self._others is not None:
+                rate, cpu_us = load(self._others, library, comparison.case, address, count, writes)
+            measured |= {f"throughput, {NAMES[library]}": rate, f"client CPU, {NAMES[library]}": cpu_us}
+        return measured
+
+
+@contextlib.contextmanager
+def of_clients(sizes: Sizes) -> Iterator[ClientBench]:
+    with running(Kind.KVORUM) as server, ready_answers() as ready:
+        yield ClientBench(sizes, server.address, ready, other_clients())
+
+
+def other_clients() -> str | None:
+    """The interpreter that has the other libraries; None, and a word why, when there is none."""
+    given = os.environ.get("KVORUM_OTHER_CLIENTS")
+    home = Path(sys.prefix) / "other-clients"
+    python = given or str(home / "bin" / "python")
+    try:
+        if not given and not _has_them(python):
+            print(f"installing {' and '.join(PACKAGES)} into {home}", file=sys.stderr)
+            subprocess.run([sys.executable, "-m", "venv", "--clear", str(home)], check=True)
+            subprocess.run([python, "-m", "pip", "install", "--quiet", *PACKAGES], check=True)
+        if not _has_them(python):
+            raise FileNotFoundError(f"{python} does not have them")
+    except (OSError, subprocess.CalledProcessError) as error:
+        print(f"no other clients, ours is measured alone: {error}", file=sys.stderr)
+        return None
+    return python
+
+
+def _has_them(python: str) -> bool:
+    find = f"from importlib.util import find_spec; assert all(map(find_spec, {THEIRS}))"  # they cannot share a process
+    try:
+        return not subprocess.run([python, "-c", find], capture_output=True, check=False).returncode
+    except FileNotFoundError:
+        return False
+
+
+def load(python: str, library: str, case: str, address: str, count: int, writes: bool) -> tuple[float, float]:
+    """(operations a second, microseconds of CPU for each). `writes`: somebody must write what is to be told."""
+    command = [python, str(PROGRAM), library, case, address, str(count)]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True) as process:
+        if writes:
+            write(address, process)
+        out, _ = process.communicate()
+    if process.returncode:
+        raise RuntimeError(f"{library} has failed at {case}")
+    rate, cpu_us = out.split()
+    return float(rate), float(cpu_us)
+
+
+def write(address: str, watcher: subprocess.Popen[str]) -> None:
+    """Put single keys until the watcher has seen enough."""
+    import asyncio
+
+    async def puts() -> None:
+        async with AsyncClient(address, timeout=60) as db:
+            while watcher.poll() is None:
+                await asyncio.gather(*(db.put("a", "x" * 256) for _ in range(64)))
+
+    asyncio.run(puts())
+
+
+@contextlib.contextmanager
+def address_of(kind: Kind) -> Iterator[str]:
+    """Of a server while it runs."""
+    with running(kind) as server:
+        yield server.address
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m loadtest.suite.client_bench")
+    parser.add_argument("--others", metavar="PYTHON", help="an interpreter that has them")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--kind", type=Kind, default=Kind.KVORUM, help="the server: kvorum (default) or reference")
+    parser.add_argument("--alone", action="store_true", help="instead: a server that has its answers ready")
+    parser.add_argument("--case", action="append", choices=CASES, help="only this (may be given again)")
+    given = parser.parse_args()
+    libraries = [(sys.executable, name) for name in OURS]
+    others = given.others or other_clients()
+    if others:
+        libraries += [(others, name) for name in THEIRS]
+    found: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+    with contextlib.ExitStack() as stack:
+        alone = given.alone
+        address = stack.enter_context(ready_answers() if alone else address_of(given.kind))
+        for _ in range(given.rounds):
+            for case in given.case or CASES:
+                for python, library in libraries:
+                    writes = case == "events" and not alone
+                    found[case, library].append(load(python, library, case, address, CASES[case], writes))
+    for (case, library), rounds in found.items():
+        rate, cpu_us = (median(figures) for figures in zip(*rounds, strict=True))
+        print(f"{case:8} {library:16} {rate:9,.0f}/s {cpu_us:8.1f} us CPU")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,67 @@
+"""What the import of a client library adds to a program: kvorum's and others, in turns."""
+
+import contextlib
+import math
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from statistics import median
+
+from loadtest.harness.launcher import Kind, server_environment
+from loadtest.suite.client_bench import other_clients
+from loadtest.suite.loads import Measured, Sizes
+
+STARTS = 20
+"""In a round."""
+
+CASES = {
+    "import-client": ("from kvorum import Client", "import pyetcd"),
+    "import-asyncio-client": ("from kvorum import AsyncClient", "import aetcd"),
+}
+"""Ours, and theirs."""
+
+TELL = """
+import os, time
+cpu_s = time.process_time()
+pages = int(open("/proc/self/statm").read().split()[1])
+print(cpu_s * 1e3, pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
+"""
+
+
+class ImportBench:
+    """The cases. The other libraries stand in the reference's column."""
+
+    def __init__(self, sizes: Sizes, others: str | None) -> None:
+        self._starts = max(2, int(STARTS * sizes.share))
+        self._others = others
+
+    def prepare(self, cases: Sequence[str]) -> None:
+        """Import all once, which compiles them, as they are where they are installed."""
+        for case in cases:
+            for kind in Kind:
+                self.measure(case, kind)
+
+    def measure(self, case: str, kind: Kind) -> Measured:
+        """One round of one library: by how much the medians of its starts are above those of an empty program."""
+        ours, theirs = CASES[case]
+        python, code = (sys.executable, ours) if kind is Kind.KVORUM else (self._others, theirs)
+        if python is None:
+            return {"CPU": math.nan, "memory": math.nan}
+        starts = [(_started(python, code), _started(python, "pass")) for _ in range(self._starts)]
+        (cpu_ms, memory), (empty_cpu_ms, empty_memory) = (
+            [median(figures) for figures in zip(*of_one, strict=True)] for of_one in zip(*starts, strict=True)
+        )
+        return {"CPU": cpu_ms - empty_cpu_ms, "memory": memory - empty_memory}
+
+
+def _started(python: str, code: str) -> tuple[float, float]:
+    """(ms of CPU, MiB) that a program has taken when it has run this."""
+    told = subprocess.run(
+        [python, "-c", code + TELL], capture_output=True, text=True, env=server_environment(), check=True
+    ).stdout.split()
+    return float(told[0]), float(told[1])
+
+
+@contextlib.contextmanager
+def of_imports(sizes: Sizes) -> Iterator[ImportBench]:
+    yield ImportBench(sizes, other_clients())

@@ -1,0 +1,65 @@
+"""What one call of `kvorumctl` costs beside one of etcdctl, start included: both ask the same member, in turns."""
+
+import contextlib
+import resource
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from statistics import median
+
+from loadtest.harness.launcher import Kind, Server, reference_tool, running, server_environment
+from loadtest.suite.loads import Measured, Sizes
+
+CALLS = 40
+"""In a round."""
+
+VALUE = "v" * 256
+CASES = {"tool-put": (["put", "key", VALUE], "OK\n"), "tool-get": (["get", "key"], f"key\n{VALUE}\n")}
+"""What is called, and what that must print."""
+
+
+def tool(kind: Kind) -> Path:
+    """The program, as it is installed."""
+    return Path(sys.executable).with_name("kvorumctl") if kind is Kind.KVORUM else reference_tool("etcdctl")
+
+
+class ToolBench:
+    """The cases, at one member."""
+
+    def __init__(self, sizes: Sizes, server: Server) -> None:
+        self._calls = max(2, int(CALLS * sizes.share))
+        self._server = server
+
+    def prepare(self, cases: Sequence[str]) -> None:
+        """Write what is read, which also compiles what our tool loads, as it is where that is installed."""
+        self.measure("tool-put", Kind.KVORUM)
+
+    def measure(self, case: str, kind: Kind) -> Measured:
+        """One round of one tool: the medians of its calls, in milliseconds."""
+        arguments, answer = CASES[case]
+        command = [str(tool(kind)), f"--endpoints={self._server.address}", *arguments]
+        settings = ("KVORUMCTL_", "ETCDCTL_")
+        environment = {name: value for name, value in server_environment().items() if not name.startswith(settings)}
+        calls = []
+        for _ in range(self._calls):
+            before, began = _children_cpu_s(), time.perf_counter()
+            done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+            calls.append((_children_cpu_s() - before, time.perf_counter() - began))
+            if done.stdout != answer:
+                raise SystemExit(f"{' '.join(command)} has answered {done.stdout!r} {done.stderr!r}")
+        cpu_s, time_s = (median(figures) for figures in zip(*calls, strict=True))
+        return {"CPU": cpu_s * 1e3, "time": time_s * 1e3}
+
+
+def _children_cpu_s() -> float:
+    """What children that have ended have used."""
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime
+
+
+@contextlib.contextmanager
+def of_tools(sizes: Sizes) -> Iterator[ToolBench]:
+    with running(Kind.KVORUM) as server:
+        yield ToolBench(sizes, server)

@@ -1,0 +1,38 @@
+"""The benchmark of events behind large reads, against a small server of the wire."""
+
+import argparse
+from types import SimpleNamespace
+
+from kvorum.pb.mvcc_pb2 import Event, KeyValue
+from kvorum.pb.rpc_pb2 import PutRequest, WatchResponse
+from loadtest.harness.launcher import Kind
+from loadtest.standalone import watch_latency
+from loadtest.suite.loads import PUT, RANGE
+from tests.kvorum.wire.serving import Echo, Serving
+
+
+def test_it_reads_large_replies_and_times_every_event_beside_them(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(watch_latency, "PUT_EVERY_S", 0.01)
+    streams = []
+
+    class Watch(Echo):
+        def on_message(self, message: bytes) -> None:
+            streams.append(self.stream)
+            self.stream.send(WatchResponse(created=True).SerializeToString())
+
+    def put(connection, stream_id, _head, message) -> None:
+        value = PutRequest.FromString(message).value
+        event = WatchResponse(events=[Event(kv=KeyValue(key=watch_latency.KEY, value=value))])
+        streams[-1].send(event.SerializeToString())
+        connection.reply(stream_id, b"")
+
+    def read(connection, stream_id, _head, _message) -> None:
+        connection.reply(stream_id, bytes(1 << 20))
+
+    with Serving(unary={PUT: put, RANGE: read}, streams={"/etcdserverpb.Watch/Watch": Watch}) as serving:
+        server = SimpleNamespace(address=f"127.0.0.1:{serving.port}", kind=Kind.KVORUM)
+        watch_latency.measure(server, argparse.Namespace(rate=50.0, reads=2, seconds=0.5))
+        assert serving.server.routes[RANGE].ok > 2
+    kind, events, *_ = capsys.readouterr().out.split()
+    assert kind == "kvorum"
+    assert int(events) > 0

@@ -1,0 +1,20 @@
+"""The benchmark of imports measures what a library adds to a program."""
+
+import math
+
+from loadtest.harness.launcher import Kind
+from loadtest.suite.import_bench import CASES, ImportBench
+from loadtest.suite.loads import QUICK
+from loadtest.suite.targets import FIGURES
+
+
+def test_ours_is_measured_alone_where_there_are_no_others():
+    bench = ImportBench(QUICK, None)
+    for case in CASES:
+        figures = [figure.name for figure in FIGURES if figure.case == case]
+        ours = bench.measure(case, Kind.KVORUM)
+        assert list(ours) == figures
+        assert min(ours.values()) > 0
+        theirs = bench.measure(case, Kind.REFERENCE)
+        assert list(theirs) == figures
+        assert all(map(math.isnan, theirs.values()))

@@ -1,0 +1,29 @@
+"""The benchmark of the command-line tools measures calls that were answered, and no others."""
+
+import pytest
+
+from loadtest.harness.launcher import Kind
+from loadtest.suite import tool_bench
+from loadtest.suite.loads import QUICK
+from loadtest.suite.targets import FIGURES
+from loadtest.suite.tool_bench import CASES, ToolBench
+from tests.servers import kvorum_server
+
+__all__ = ["kvorum_server"]
+
+
+def test_both_tools_are_measured(kvorum_server):
+    bench = ToolBench(QUICK, kvorum_server)
+    bench.prepare(list(CASES))
+    for case in CASES:
+        figures = [figure.name for figure in FIGURES if figure.case == case]
+        for kind in Kind:
+            measured = bench.measure(case, kind)
+            assert list(measured) == figures
+            assert measured["CPU"] > 0 < measured["time"]
+
+
+def test_a_wrong_answer_ends_the_benchmark(kvorum_server, monkeypatch):
+    monkeypatch.setitem(tool_bench.CASES, "tool-get", (["get", "nothing"], "something\n"))
+    with pytest.raises(SystemExit, match="get nothing has answered ''"):
+        ToolBench(QUICK, kvorum_server).measure("tool-get", Kind.KVORUM)
