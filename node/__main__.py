@@ -24,7 +24,7 @@ from kvorum.node.config import Config, TokenKind
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import Exit, parse
 from kvorum.node.flags.command_line import shown
-from kvorum.node.flags.notes import Note
+from kvorum.node.flags.startup_log import Note
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.initial_cluster import cluster_text
 from kvorum.node.processes import listeners

@@ -1,7 +1,7 @@
 """Whether members hold the same data: what their hashes at one revision say (behaviour H8 to H13, MA34 to MA36).
 
 A pure core. Who asks the other members is `node/start/initial_check.py` before a member serves, and
-`node/front/corruption_checks.py` while it leads; what they answer comes from `node/raft/peers/pages.py`.
+`node/front/corruption_checks.py` while it leads; what they answer comes from `node/raft/peers/http_routes.py`.
 """
 
 from collections.abc import Mapping, Sequence

@@ -9,7 +9,7 @@ from kvorum.durations import format_duration
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
-from kvorum.wire.observed import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.wire.interceptors import ObservedHandler, ObservedSink, ObservedStream
 from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection

@@ -17,7 +17,7 @@ STARTERS = frozenset(
         "loadtest.harness.cluster",
         "loadtest.harness.proxies",
         "kvorum.node.processes.supervisor",
-        "kvorum.node.raft.snapshots.sending",
+        "kvorum.node.raft.snapshots.sender_pool",
     }
 )
 

@@ -36,7 +36,7 @@ _SNAPSHOT: Final = Command(
         Command(
             "restore",
             "Make the data directory of a new cluster's member.",
-            "kvorum.utl.founding:restore",
+            "kvorum.utl.restore_commands:restore",
             "FILE",
             (
                 *_NEW_MEMBER,
@@ -72,7 +72,7 @@ ROOT: Final = Command(
         Command(
             "migrate",
             "Make the data directory of a new cluster's member from that of a stopped etcd.",
-            "kvorum.utl.founding:migrate",
+            "kvorum.utl.restore_commands:migrate",
             flags=(
                 text("from", "The data directory of etcd, which stays as it is."),
                 text("from-wal-dir", "Where its log is, if not in there."),

@@ -12,8 +12,8 @@ from kvorum.wire.connection import Connection, ConnectionFault
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT as DEADLINE_TEXT
 from kvorum.wire.limits import ClientLimits
-from kvorum.wire.reply_form import ReplyForm, form_of
 from kvorum.wire.reply_head import ReplyHead, code_of_http, code_of_reset, parse_reply
+from kvorum.wire.reply_template import ReplyForm, form_of
 
 _ALIVE_PING: Final = b"kv-alive"
 _CACHED_BLOCKS: Final = 256

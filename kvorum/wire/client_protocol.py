@@ -5,7 +5,7 @@ import ssl
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvorum.wire.client_connection import ClientConnection
-from kvorum.wire.direct import hand_over, plain_descriptor
+from kvorum.wire.direct_write import hand_over, plain_descriptor
 from kvorum.wire.sockets import prepare
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire import frames, hpack
-from kvorum.wire.charges import Charged, ConnectionFault
+from kvorum.wire.flood_control import Charged, ConnectionFault
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ConnectionLimits

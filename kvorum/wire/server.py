@@ -16,7 +16,7 @@ from typing import cast
 
 from kvorum.net.listeners import address_text
 from kvorum.wire import frames
-from kvorum.wire.direct import hand_over, plain_descriptor
+from kvorum.wire.direct_write import hand_over, plain_descriptor
 from kvorum.wire.http1 import Http1Connection, Http1Handler
 from kvorum.wire.http2 import Http2Handler
 from kvorum.wire.limits import ServerLimits

@@ -13,7 +13,7 @@ from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT
 from kvorum.wire.head import Head, parse_request
 from kvorum.wire.http2 import Http2Exchange
-from kvorum.wire.keeping import KeptConnection
+from kvorum.wire.keepalive import KeptConnection
 from kvorum.wire.routes import (
     CancelReason,
     Route,

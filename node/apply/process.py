@@ -66,7 +66,7 @@ from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
 from kvorum.node.processes.start_gate import confirm_store
-from kvorum.node.slow_lines import SlowLines
+from kvorum.node.slow_log import SlowLines
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.runtime import malloc
 from kvorum.telemetry.log import Logger

@@ -14,7 +14,7 @@ from kvorum.node.apply.metrics import ApplyFigures
 from kvorum.node.links.request_text import message_text, range_count
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import REQUEST_TYPES, Figures, Histograms
-from kvorum.node.slow_lines import SlowLines, duration_text
+from kvorum.node.slow_log import SlowLines, duration_text
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,

@@ -14,8 +14,8 @@ from kvorum.node.flags.command_line import HelpAsked, UsageError, read_command_l
 from kvorum.node.flags.default_host import default_host
 from kvorum.node.flags.environment import Shadowed, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
-from kvorum.node.flags.notes import Note
-from kvorum.node.flags.older import modernise
+from kvorum.node.flags.legacy import modernise
+from kvorum.node.flags.startup_log import Note
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogSettings
 from kvorum.urls import quote

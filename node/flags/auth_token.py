@@ -6,7 +6,7 @@ from typing import Final
 
 from kvorum.durations import parse_duration_ns
 from kvorum.node.config import AuthTokens, TokenKind
-from kvorum.node.flags.notes import Note
+from kvorum.node.flags.startup_log import Note
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level
 

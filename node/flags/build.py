@@ -23,7 +23,7 @@ from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
-from kvorum.node.flags.notes import Note
+from kvorum.node.flags.startup_log import Note
 from kvorum.node.flags.table import SETTINGS, Standing
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import read_initial_cluster

@@ -7,7 +7,7 @@ first argument that is not a flag, and `--`, end the flags.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvorum.node.flags.older import OLDER
+from kvorum.node.flags.legacy import OLDER
 from kvorum.node.flags.table import FLAGS, HIDDEN, IGNORED, SECRETS
 from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.urls import quote

@@ -12,8 +12,8 @@ from typing import Final
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.document import Scalar, Section, Sequence, Unreadable, Value
 from kvorum.node.flags.file_keys import KEYS, Keys, decides, meant
-from kvorum.node.flags.notes import Note
-from kvorum.node.flags.older import OLDER
+from kvorum.node.flags.legacy import OLDER
+from kvorum.node.flags.startup_log import Note
 from kvorum.node.flags.table import IGNORED, SETTINGS
 from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.runtime.exit import StartFailed

@@ -4,8 +4,8 @@ from collections.abc import Container, Mapping
 from typing import Final
 
 from kvorum.node.flags.checks import CheckFailed
-from kvorum.node.flags.notes import Note
-from kvorum.node.flags.older import OLDER
+from kvorum.node.flags.legacy import OLDER
+from kvorum.node.flags.startup_log import Note
 from kvorum.node.flags.table import FLAGS, HIDDEN, SECRETS
 from kvorum.node.flags.values import READERS
 from kvorum.telemetry.log import Level

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, TypeAlias
 
-from kvorum.node.flags.older import OLDER
+from kvorum.node.flags.legacy import OLDER
 from kvorum.node.flags.table import FLAGS
 
 Keys: TypeAlias = "Mapping[str, str | Keys]"

@@ -9,7 +9,7 @@ from kvorum.node.front.dispatch.slow_log import SlowCalls
 from kvorum.node.front.http.metrics import method_labels
 from kvorum.node.front.member import AnyHead, GuardedHandler
 from kvorum.node.links.stats import Figures, Histograms
-from kvorum.wire.observed import ObservedSink
+from kvorum.wire.interceptors import ObservedSink
 
 
 class HandlingTimes:

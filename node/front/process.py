@@ -45,7 +45,7 @@ from kvorum.node.links.stats import Figures, add
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, Serves
 from kvorum.node.raft.cpu_pressure import CpuPressure
-from kvorum.node.slow_lines import SlowLines
+from kvorum.node.slow_log import SlowLines
 from kvorum.node.tls import listening
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.runtime import malloc

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.processes.start_gate import await_store
 from kvorum.node.raft.wal.entries import EntryIndex

@@ -34,7 +34,7 @@ from kvorum.node.raft.core import (
     Snapshot,
 )
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.forwards import Forwards
+from kvorum.node.raft.forwarding import Forwards
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.proposals import Held
 from kvorum.node.raft.proposer import Proposer

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Final
 
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
@@ -21,11 +21,11 @@ from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.hash_asks import HashAsks
+from kvorum.node.raft.hash_requests import HashAsks
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
 from kvorum.node.raft.snapshots.receiver import LogStanding, SnapshotReceiver
-from kvorum.node.raft.snapshots.sending import SnapshotSending
+from kvorum.node.raft.snapshots.sender_pool import SnapshotSending
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity

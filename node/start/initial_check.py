@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from kvorum.durations import format_duration
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.hashing import HashRun

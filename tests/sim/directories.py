@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from kvorum.node.snapshot_places import Files
+from kvorum.node.snapshot_files import Files
 from tests.sim.database import DatabaseFiles
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.process import Apply

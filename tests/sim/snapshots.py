@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.driver import Driver
 from tests.sim.clock import Scheduler

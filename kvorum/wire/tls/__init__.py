@@ -8,7 +8,7 @@
 
 from kvorum.wire.tls.contexts import client_context, server_context
 from kvorum.wire.tls.files import UnusableFile
-from kvorum.wire.tls.renewal import Renewed, RenewedContext
+from kvorum.wire.tls.reload import Renewed, RenewedContext
 
 __all__ = [
     "Renewed",

@@ -15,7 +15,7 @@ from typing import Final
 from kvorum.net.listeners import address_text
 from kvorum.telemetry.log import Logger
 from kvorum.wire.tls.contexts import HandshakeFailed
-from kvorum.wire.tls.renewal import Renewed
+from kvorum.wire.tls.reload import Renewed
 
 HANDSHAKES_MAX: Final = 256
 """Connections of one listener whose handshake is under way. One costs about a millisecond of CPU, so these are a

@@ -23,7 +23,7 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import MIB, exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.snapshot_places import Files
+from kvorum.node.snapshot_files import Files
 from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Logger
 

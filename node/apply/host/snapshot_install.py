@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.node.snapshot_places import BACKUP, DECIDED, OUTGOING, REPLACED, Files, indexes, place
+from kvorum.node.snapshot_files import BACKUP, DECIDED, OUTGOING, REPLACED, Files, indexes, place
 
 
 def install(db_path: str, snap_path: str, files: Files) -> int | None:

@@ -32,7 +32,7 @@ from kvorum.node.apply.timing import Read, Times
 from kvorum.node.check import check_range
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
 from kvorum.node.links.requests import DEFERRABLE, DEFERRED, OWN, READ, REPLY, Op, is_user, pack_read
-from kvorum.node.slow_lines import LINES_PER_S
+from kvorum.node.slow_log import LINES_PER_S
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthStatusResponse,

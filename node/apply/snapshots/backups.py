@@ -19,8 +19,8 @@ from kvorum.node.apply.mvcc.errors import ReadFailed, describe
 from kvorum.node.apply.snapshots.checkpoint import Checkpointed, make_checkpoint
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.links.frames import BACKUP
-from kvorum.node.snapshot_places import BACKUP as NAME
-from kvorum.node.snapshot_places import OUTGOING, Files
+from kvorum.node.snapshot_files import BACKUP as NAME
+from kvorum.node.snapshot_files import OUTGOING, Files
 from kvorum.telemetry.log import Logger
 
 Ask = tuple[int, int]

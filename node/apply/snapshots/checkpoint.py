@@ -21,7 +21,7 @@ from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.links.frames import CHECKPOINT
-from kvorum.node.snapshot_places import OUTGOING, Files
+from kvorum.node.snapshot_files import OUTGOING, Files
 from kvorum.telemetry.log import Logger
 
 SMALL_BYTES: Final = 2 * MIB

@@ -43,7 +43,7 @@ from kvorum.node.links.requests import (
     pack_record,
 )
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms
-from kvorum.node.slow_lines import LINES_PER_S, SlowLines
+from kvorum.node.slow_log import LINES_PER_S, SlowLines
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
 from kvorum.wire.routes import Arrival

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.node.links.request_text import message_text, range_count, request_text, second_field
 from kvorum.node.links.requests import Op
-from kvorum.node.slow_lines import SlowLines, duration_text
+from kvorum.node.slow_log import SlowLines, duration_text
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 STATUS: Final = "/etcdserverpb.Maintenance/Status"

@@ -35,7 +35,7 @@ from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans
 from kvorum.telemetry.log import Logger
 from kvorum.urls import split_host_port
-from kvorum.wire.observed import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.wire.interceptors import ObservedHandler, ObservedSink, ObservedStream
 from kvorum.wire.routes import StreamHandler
 
 PER_MILLION: Final = 1_000_000

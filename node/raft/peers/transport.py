@@ -22,9 +22,9 @@ from kvorum.node.links.stats import Figures
 from kvorum.node.processes.child import Listener
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
+from kvorum.node.raft.peers.http_routes import AskHash, PeerPages
 from kvorum.node.raft.peers.identity import URLS, PeerIdentity, urls_text
 from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, Incoming
-from kvorum.node.raft.peers.pages import AskHash, PeerPages
 from kvorum.node.raft.peers.peer import Peer, PeerState
 from kvorum.node.raft.peers.tls import address_refusal, addresses_of, certificate_of, names_of
 from kvorum.node.raft.transport import TransportHandlers

@@ -12,11 +12,11 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.errors import Code
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.links.stats import Figures
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused
-from kvorum.node.raft.snapshots.counts import ReceivedCounts
+from kvorum.node.raft.snapshots.metrics import ReceivedCounts
 from kvorum.node.raft.snapshots.spool import Damaged, NoRoom, Spool
 from kvorum.node.raft.snapshots.transfer import (
     SNAPSHOT,
@@ -27,7 +27,7 @@ from kvorum.node.raft.snapshots.transfer import (
     decode_header,
     encode_place,
 )
-from kvorum.node.snapshot_places import Files
+from kvorum.node.snapshot_files import Files
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.limits import KIB

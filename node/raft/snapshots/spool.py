@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.node.links.stats import Histogram
 from kvorum.node.raft.snapshots.transfer import Chunk, Header, checksum
-from kvorum.node.snapshot_places import RECEIVED, RECEIVING, Files, accept, indexes, place, refuse
+from kvorum.node.snapshot_files import RECEIVED, RECEIVING, Files, accept, indexes, place, refuse
 
 RESERVE_BYTES: Final = 128 << 20
 """What must be left on the disk beside the snapshot: for the log, which cannot wait."""

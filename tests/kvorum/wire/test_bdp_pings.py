@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum.wire import frames
-from kvorum.wire.keeping import BDP_DELAY_S, BDP_PING, BDP_SAMPLE_BYTES
+from kvorum.wire.keepalive import BDP_DELAY_S, BDP_PING, BDP_SAMPLE_BYTES
 from tests.kvorum.wire.peer import Frame, ServerPeer, goaway
 
 PING = frames.ping(BDP_PING, ack=False)

@@ -13,7 +13,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.metrics import ApplyFigures
 from kvorum.node.apply.timing import Read, Times
 from kvorum.node.links.requests import Op
-from kvorum.node.slow_lines import SlowLines
+from kvorum.node.slow_log import SlowLines
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from tests.node.apply.entries import batch, normal
 from tests.node.apply.reads.test_dispatch import ReadsUnderTest

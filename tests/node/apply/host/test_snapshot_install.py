@@ -8,7 +8,7 @@ import pytest
 from kvorum.node.apply.host.host import CannotOpen, ProcessHost
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.processes.child import Role
-from kvorum.node.snapshot_places import DECIDED, OUTGOING, RECEIVED, Files, place
+from kvorum.node.snapshot_files import DECIDED, OUTGOING, RECEIVED, Files, place
 from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
 from tests.node.apply.mvcc.store import IDENTITY
 from tests.node.apply.shell import Lines, child_context

@@ -30,7 +30,7 @@ from kvorum.node.links.requests import (
     pack_read,
     pack_user,
 )
-from kvorum.node.slow_lines import SlowLines
+from kvorum.node.slow_log import SlowLines
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import (
     AuthEnableRequest,

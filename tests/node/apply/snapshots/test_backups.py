@@ -15,7 +15,7 @@ from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import Summary, summarize
 from kvorum.node.links.frames import BACKUP
-from kvorum.node.snapshot_places import Files
+from kvorum.node.snapshot_files import Files
 from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.launcher import wait_until
 from tests.node.apply.entries import MachineUnderTest, normal

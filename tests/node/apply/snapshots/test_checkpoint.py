@@ -13,7 +13,7 @@ from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.links.frames import CHECKPOINT
-from kvorum.node.snapshot_places import OUTGOING
+from kvorum.node.snapshot_files import OUTGOING
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from loadtest.harness.launcher import wait_until

@@ -13,7 +13,7 @@ from kvorum.node.front.dispatch.slow_log import METHODS, SlowCalls, Stats, stats
 from kvorum.node.links.frames import Kind, Process, pack
 from kvorum.node.links.request_text import KEY_BYTES, TEXT_CHARS, range_count, request_text
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
-from kvorum.node.slow_lines import LINES_PER_S, SlowLines
+from kvorum.node.slow_log import LINES_PER_S, SlowLines
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (

@@ -8,7 +8,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
-from kvorum.node.raft.peers.pages import HASH_QUESTION_MAX_BYTES, PeerPages
+from kvorum.node.raft.peers.http_routes import HASH_QUESTION_MAX_BYTES, PeerPages
 from kvorum.node.start.remote_http import ask_hash as ask_hash_of
 from kvorum.wire.server import Server
 from tests.node.flags.parsed import config

@@ -11,7 +11,7 @@ from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.snapshots.receiver import Done, LogStanding, SnapshotReceiver
 from kvorum.node.raft.snapshots.sender import describe
 from kvorum.node.raft.snapshots.transfer import encode_header
-from kvorum.node.snapshot_places import Files
+from kvorum.node.snapshot_files import Files
 from tests.node.apply.shell import Lines, MonotonicClock
 
 CLUSTER = 0xC1

@@ -10,9 +10,9 @@ from typing import Final
 
 import pytest
 
-from kvorum.node import snapshot_places as places
+from kvorum.node import snapshot_files as places
 from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
-from kvorum.node.snapshot_places import DECIDED, RECEIVED, RECEIVING, Files, accept, decide, decided, place, settle
+from kvorum.node.snapshot_files import DECIDED, RECEIVED, RECEIVING, Files, accept, decide, decided, place, settle
 
 OLD, NEW, NEWER = 5, 100, 200
 

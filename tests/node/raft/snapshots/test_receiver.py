@@ -17,7 +17,7 @@ from kvorum.node.raft.snapshots.transfer import (
     encode_chunk,
     encode_header,
 )
-from kvorum.node.snapshot_places import DECIDED, FIGURES, RECEIVED, RECEIVING, place
+from kvorum.node.snapshot_files import DECIDED, FIGURES, RECEIVED, RECEIVING, place
 from tests.node.raft.snapshots.snapshots import (
     CLUSTER,
     FOLLOWER,

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node import snapshot_places as places
-from kvorum.node.raft.snapshots.counts import SENDERS_MAX
+from kvorum.node import snapshot_files as places
+from kvorum.node.raft.snapshots.metrics import SENDERS_MAX
 from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES
 from kvorum.node.raft.snapshots.sender import describe
 from kvorum.node.raft.snapshots.spool import RESERVE_BYTES
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, FilePosition, encode_chunk, encode_header
-from kvorum.node.snapshot_places import FIGURES, RECEIVED, place
+from kvorum.node.snapshot_files import FIGURES, RECEIVED, place
 from tests.node.raft.snapshots.snapshots import (
     INDEX,
     ReceiverUnderTest,

@@ -11,7 +11,7 @@ from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.processes.child import Role
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.snapshots.outgoing import Outgoing
-from kvorum.node.snapshot_places import FIGURES, Files, settle
+from kvorum.node.snapshot_files import FIGURES, Files, settle
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
 from tests.node.apply.entries import MachineUnderTest, batch, founding, normal
@@ -20,7 +20,7 @@ from tests.node.apply.shell import Lines, child_context
 from tests.node.apply.snapshots.test_checkpoint import aside
 from tests.node.raft.peers.members import run, until
 from tests.node.raft.snapshots.snapshots import FOLLOWER, LEADER, TERM
-from tests.node.raft.snapshots.test_sending import Follower, Processes
+from tests.node.raft.snapshots.test_sender_pool import Follower, Processes
 
 MIB = 1 << 20
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from kvorum.errors import Code
-from kvorum.wire.observed import ObservedHandler, ObservedSink, ObservedStream
+from kvorum.wire.interceptors import ObservedHandler, ObservedSink, ObservedStream
 from kvorum.wire.routes import CancelReason
 from tests.fakes import Stream
 

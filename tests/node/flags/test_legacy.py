@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.gates import GATES
-from kvorum.node.flags.older import BECAME_GATES, OLDER, RENAMED
+from kvorum.node.flags.legacy import BECAME_GATES, OLDER, RENAMED
 from kvorum.node.flags.table import FLAGS
 from tests.node.flags.parsed import config, error, run
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.node.flags.gates import GATES, parse_gates
-from kvorum.node.flags.notes import Note
+from kvorum.node.flags.startup_log import Note
 from kvorum.node.flags.table import SETTINGS, YES, Flag
 from kvorum.node.flags.values import ValueKind
 from kvorum.telemetry.log import Level

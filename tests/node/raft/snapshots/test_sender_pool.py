@@ -18,14 +18,14 @@ from kvorum.node.raft.peers.channel import peer_channel
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS
 from kvorum.node.raft.snapshots import sender as sender_module
-from kvorum.node.raft.snapshots import sending as sending_module
+from kvorum.node.raft.snapshots import sender_pool as sending_module
 from kvorum.node.raft.snapshots import transfer
 from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES, Done
 from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, Sending
-from kvorum.node.raft.snapshots.sending import PROCESSES_MAX, SnapshotSending, pause_after
+from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SnapshotSending, pause_after
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_place
-from kvorum.node.snapshot_places import RECEIVED, RECEIVING, place
+from kvorum.node.snapshot_files import RECEIVED, RECEIVING, place
 from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
 from tests.node.apply.shell import Lines

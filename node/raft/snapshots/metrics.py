@@ -7,7 +7,7 @@ from typing import Final
 import orjson
 
 from kvorum.node.links.stats import Figures, Histogram, add, histogram
-from kvorum.node.snapshot_places import FIGURES, Files
+from kvorum.node.snapshot_files import FIGURES, Files
 from kvorum.telemetry.log import Logger
 
 SENDERS_MAX: Final = 64

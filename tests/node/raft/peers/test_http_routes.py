@@ -8,7 +8,7 @@ from asyncio.subprocess import PIPE, Process
 import pytest
 
 from kvorum import API_VERSION
-from kvorum.node.raft.peers.pages import as_json, version_page
+from kvorum.node.raft.peers.http_routes import as_json, version_page
 from kvorum.pb.rpc_pb2 import Member
 from loadtest.harness.launcher import Port, reference_tool
 from tests.node.raft.peers.members import Place, TestMember, close, run

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire.tls import Renewed
-from kvorum.wire.tls.renewal import RETRY_S
+from kvorum.wire.tls.reload import RETRY_S
 
 REFUSED = "renewed TLS files cannot be used; the old ones stay in use"
 
