@@ -25,7 +25,7 @@ class Endpoint:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-class Balance:
+class Balancer:
     """The endpoints, known by their place in `endpoints`, and which of them are inactive. At first all are active.
 
     `random` draws from [0, 1).

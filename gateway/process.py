@@ -18,12 +18,12 @@ from functools import partial
 from types import FrameType
 from typing import Final, NamedTuple
 
-from kvorum.gateway.balance import Balance, Endpoint
+from kvorum.gateway.balance import Balancer, Endpoint
 from kvorum.gateway.config import GatewayConfig, Listen, check_endpoints, read_endpoints, read_listen_addr
 from kvorum.gateway.dial import NO_ROOM, Dialer, prepare
 from kvorum.gateway.relay import Relay
 from kvorum.net.listeners import bind_tcp, listen_failed, tcp_place
-from kvorum.runtime.fd_limits import FdWatch, raise_fd_limit
+from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
 
@@ -48,17 +48,17 @@ STOP_S: Final = 5.0
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
-class Room(NamedTuple):
+class Capacity(NamedTuple):
     """How many connections and pipes the limit on file descriptors leaves room for."""
 
     connections: int
     pipes: int
 
 
-def room(fds_max: int) -> Room:
+def room(fds_max: int) -> Capacity:
     """Two descriptors per connection; an eighth of all, at most, for pipes. At least one connection."""
     pipes = min(PIPES_MAX, fds_max // 16)
-    return Room(max((fds_max - SPARE_FDS - 2 * pipes) // 2, 1), pipes)
+    return Capacity(max((fds_max - SPARE_FDS - 2 * pipes) // 2, 1), pipes)
 
 
 class Gateway:
@@ -67,7 +67,7 @@ class Gateway:
     def __init__(
         self,
         listener: socket.socket,
-        balance: Balance,
+        balance: Balancer,
         dialer: Dialer,
         relay: Relay,
         epoll: select.epoll,
@@ -92,7 +92,7 @@ class Gateway:
         self._now = now
         self._dialing: set[socket.socket] = set()
         self._probes: deque[tuple[float, int]] = deque()
-        self._descriptors = FdWatch(log, self._fds_taken)
+        self._descriptors = FdMonitor(log, self._fds_taken)
         self._accepting = False
         self._resume_s = -math.inf
         self._told_that_none_is_active = False
@@ -334,7 +334,7 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     for host, addresses in found.items():
         dialer.know(host, addresses)
     relay = Relay(epoll, limits.pipes)
-    balance = Balance(endpoints, random.random)
+    balance = Balancer(endpoints, random.random)
 
     def on_ready() -> None:
         notify_ready(environ, log)

@@ -8,7 +8,7 @@ import importlib
 import sys
 from typing import Final, NoReturn
 
-from kvorum.runtime.lazy_imports import leave_for_later
+from kvorum.runtime.lazy_imports import defer_unused_imports
 
 COMMANDS: Final = {
     "gateway": "kvorum.gateway.command",
@@ -19,7 +19,7 @@ COMMANDS: Final = {
 
 def main() -> NoReturn:
     """Run what the process's arguments ask for, and end as it ends."""
-    leave_for_later()
+    defer_unused_imports()
     module = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     if module is not None:
         importlib.import_module(module).main(sys.argv[2:])

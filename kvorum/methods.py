@@ -65,7 +65,7 @@ ELECTION: Final = (PROCLAIM, LEADER, RESIGN)
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 HEALTH_WATCH: Final = "/grpc.health.v1.Health/Watch"
 
-REPEATABLE: Final = frozenset(
+IDEMPOTENT: Final = frozenset(
     {
         *(RANGE, TIME_TO_LIVE, LEASE_LEASES, MEMBER_LIST, STATUS, HASH, HASH_KV),
         *(AUTH_STATUS, AUTHENTICATE, USER_GET, USER_LIST, ROLE_GET, ROLE_LIST, LEADER, HEALTH_CHECK),

@@ -94,12 +94,12 @@ async def _until_done(clients: Sequence[Watching], what: str, wanted: int, deadl
         client.done.clear()
 
 
-Figures = dict[str, float | int]
+MetricValues = dict[str, float | int]
 
 
 async def watch_all(
-    proxy: Server, clients: int, watches: int, timeout_s: float, at_once: int = 200, figures: Figures | None = None
-) -> Figures:
+    proxy: Server, clients: int, watches: int, timeout_s: float, at_once: int = 200, figures: MetricValues | None = None
+) -> MetricValues:
     """Runs the load, with the creates of `at_once` clients under way at a time; the figures.
 
     Raises HangError; `figures`, when given, then has those that there are.
@@ -152,7 +152,7 @@ def main() -> None:
     args = parser.parse_args()
     raise_fd_limit()
     kind = Kind(args.kind)
-    figures: Figures = {}
+    figures: MetricValues = {}
     failure = ""
     with (
         running(kind) as member,

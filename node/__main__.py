@@ -10,11 +10,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
 
-from kvorum.runtime.lazy_imports import leave_for_later
+from kvorum.runtime.lazy_imports import defer_unused_imports
 
 if __name__ == "__main__":
     gc.disable()  # what is loaded stays: looking for garbage in it takes 20 ms. The supervisor turns it on again.
-    leave_for_later()
+    defer_unused_imports()
 
 from kvorum import API_VERSION, __version__
 from kvorum.net.listeners import ListenFailed
@@ -28,9 +28,9 @@ from kvorum.node.flags.startup_log import Note
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.initial_cluster import cluster_text
 from kvorum.node.processes import listeners
-from kvorum.node.processes.supervisor import Ending, Supervisor
+from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start import bootstrap
-from kvorum.node.start.bootstrap import Outside, Patience
+from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.ids import member_id
 from kvorum.node.start.remote_cluster import RemoteCluster
@@ -52,7 +52,7 @@ def main() -> NoReturn:
     end(run(sys.argv, os.environ))
 
 
-def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., Supervisor] = Supervisor) -> Ending:
+def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., Supervisor] = Supervisor) -> ExitStatus:
     """Run a member until it ends. Tests give another `supervisor`: the class with other limits and children."""
     parsed = parse(argv, environ, lambda path: Path(path).read_bytes())
     if isinstance(parsed, Exit):
@@ -60,14 +60,14 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
         sys.stderr.write(parsed.stderr)
         sys.stdout.flush()
         _write_notes(parsed.log, parsed.notes)
-        return Ending(None, parsed.code)
+        return ExitStatus(None, parsed.code)
     config = parsed.config
     try:
         log = Logger.open(config.log)
     except OSError as error:
         failed = Note(Level.WARN, "failed to verify flags", {"error": f"cannot open the log: {error}"})
         _write_notes(LogSettings(), (failed,))
-        return Ending(None, EXIT_FAILED)
+        return ExitStatus(None, EXIT_FAILED)
     for note in parsed.notes:
         log.log(note.level, note.msg, **note.fields)
     log.info("Running: ", args=shown(argv))
@@ -75,10 +75,10 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
         return _run_member(config, environ, log, supervisor)
     except (StartFailed, DataDirError, ListenFailed, OSError) as error:
         log.fatal("discovery failed", error=str(error))
-        return Ending(None, EXIT_FAILED)
+        return ExitStatus(None, EXIT_FAILED)
 
 
-def end(ending: Ending) -> NoReturn:
+def end(ending: ExitStatus) -> NoReturn:
     """End this process: with the exit code, or by the signal that stopped the member, except as pid 1 (S49)."""
     if ending.signal is not None:
         die_by(ending.signal)
@@ -87,7 +87,7 @@ def end(ending: Ending) -> NoReturn:
 
 def _run_member(
     config: Config, environ: Mapping[str, str], log: Logger, supervisor: Callable[..., Supervisor]
-) -> Ending:
+) -> ExitStatus:
     _check_packages(config)
     datadir.prepare(config.data_dir, config.wal_dir, log)
     lock_fd = datadir.lock(config.data_dir)
@@ -130,8 +130,8 @@ def _is_installed(package: str) -> bool:
         return False
 
 
-def _outside(config: Config, log: Logger) -> Outside:
-    return Outside(partial(_ask, config, log), Resolver(log), partial(_discover, config, log))
+def _outside(config: Config, log: Logger) -> RemoteLookups:
+    return RemoteLookups(partial(_ask, config, log), Resolver(log), partial(_discover, config, log))
 
 
 def _discover(config: Config, log: Logger) -> Members:
@@ -155,7 +155,7 @@ def _discover(config: Config, log: Logger) -> Members:
     )
 
 
-def _ask(config: Config, log: Logger, urls: Sequence[str], patience: Patience) -> RemoteCluster | None:
+def _ask(config: Config, log: Logger, urls: Sequence[str], patience: RemoteOptions) -> RemoteCluster | None:
     if not urls:
         return None
     from kvorum.node.start import remote_http  # its library is large, and most starts need none of it

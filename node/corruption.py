@@ -88,7 +88,7 @@ def as_fields(own_id: int, own: StoreHash, peer_id: int, urls: Sequence[str], to
     }
 
 
-class Line(NamedTuple):
+class LogRecord(NamedTuple):
     """One line for the log."""
 
     level: Level
@@ -101,7 +101,7 @@ class Verdict(NamedTuple):
 
     accused: tuple[int, ...]
     """CORRUPT is raised for each of these members; 0 stands for the whole cluster, when none can be told apart."""
-    lines: tuple[Line, ...]
+    lines: tuple[LogRecord, ...]
     agreed: bool = False
     """All members were asked, and hold the same."""
 
@@ -117,13 +117,13 @@ def compare_now(leader: int, before: PeerHash, told: Told, after: PeerHash) -> V
     held everything that any of them can have executed by then: so nobody may be ahead of it.
     """
     accused: list[int] = []
-    lines: list[Line] = []
+    lines: list[LogRecord] = []
 
     def found(member: int, msg: str, **fields: Any) -> None:
         accused.append(member)
         if member != leader:
             fields["follower_peer_id"] = f"{member:x}"
-        lines.append(Line(Level.WARN, msg, fields))
+        lines.append(LogRecord(Level.WARN, msg, fields))
 
     own, now = before.found, after.found
     if own.hash != now.hash and own == now._replace(hash=own.hash):
@@ -160,7 +160,7 @@ def compare_now(leader: int, before: PeerHash, told: Told, after: PeerHash) -> V
                 leader_hash=own.hash,
                 follower_hash=theirs.hash,
             )
-    lines.append(Line(Level.INFO, "finished peer corruption check", {"number_of_peers_checked": len(answers)}))
+    lines.append(LogRecord(Level.INFO, "finished peer corruption check", {"number_of_peers_checked": len(answers)}))
     return Verdict(tuple(accused[:1]), tuple(lines))
 
 
@@ -171,7 +171,7 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
     took it after another compaction, says nothing.
     """
     holders: dict[int, list[int]] = {own.hash: [leader]}
-    lines: list[Line] = []
+    lines: list[LogRecord] = []
     place = {
         "leader_id": f"{leader:x}",
         "leader_revision": own.revision,
@@ -184,7 +184,9 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
         reason = "no response"
         if isinstance(answer, PeerHash):
             reason = f"it was compacted to {answer.found.compact_revision} before, not to {own.compact_revision}"
-        lines.append(Line(Level.WARN, "Skipped peer's hash", {"peer_id": f"{member:x}", "reason": reason, **place}))
+        lines.append(
+            LogRecord(Level.WARN, "Skipped peer's hash", {"peer_id": f"{member:x}", "reason": reason, **place})
+        )
     if len(holders) == 1:
         checked = len(holders[own.hash]) - 1
         fields = {
@@ -194,24 +196,24 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
             "compact_revision": own.compact_revision,
         }
         if checked == len(told):
-            lines.append(Line(Level.INFO, "successfully checked hash on whole cluster", fields))
+            lines.append(LogRecord(Level.INFO, "successfully checked hash on whole cluster", fields))
             return Verdict((), tuple(lines), agreed=True)
         msg = "skipped revision in compaction hash check; was not able to check all peers"
-        return Verdict((), (*lines, Line(Level.WARN, msg, fields)))
+        return Verdict((), (*lines, LogRecord(Level.WARN, msg, fields)))
     majority = next((hash_ for hash_, members in holders.items() if 2 * len(members) > len(told) + 1), None)
     if majority is None:
         msg = (
             "Detected compaction hash mismatch but cannot identify the corrupted members, "
             "so intentionally set the memberID as 0"
         )
-        lines.append(Line(Level.ERROR, msg, {**place, "leader_hash": own.hash}))
+        lines.append(LogRecord(Level.ERROR, msg, {**place, "leader_hash": own.hash}))
     accused: list[int] = []
     for hash_, members in holders.items():
         if hash_ != majority:
             accused += members
             peers = {"peer_hash": hash_, "peer_ids": [f"{member:x}" for member in members]}
             both = {**place, "leader_hash": own.hash, **peers}
-            lines.append(Line(Level.ERROR, "Detected compaction hash mismatch", both))
+            lines.append(LogRecord(Level.ERROR, "Detected compaction hash mismatch", both))
     return Verdict((0,) if majority is None else tuple(accused), tuple(lines))
 
 

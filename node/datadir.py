@@ -19,7 +19,7 @@ from kvorum.telemetry.log import Logger
 
 DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600
-LOCK_PATIENCE_S: Final = 2.0
+LOCK_TIMEOUT_S: Final = 2.0
 """A member killed a moment ago holds its lock until the kernel has ended its last process."""
 
 LOST_AND_FOUND: Final = "lost+found"
@@ -59,7 +59,7 @@ def reject_etcd(data_dir: str) -> None:
         )
 
 
-def lock(data_dir: str, patience_s: float = LOCK_PATIENCE_S) -> int:
+def lock(data_dir: str, patience_s: float = LOCK_TIMEOUT_S) -> int:
     """Lock the directory; returns the file descriptor that holds the lock until its last copy is closed (flock(2)).
 
     Raises DataDirError if another member holds it, still after `patience_s`.

@@ -87,7 +87,7 @@ def write_identity(data_dir: str, identity: MemberIdentity) -> None:
         raise DataDirError(f"cannot write to data directory: {failure('write', path, error)}") from None
 
 
-def founding_bytes(identity: MemberIdentity) -> bytes:
+def bootstrap_bytes(identity: MemberIdentity) -> bytes:
     """The first entry of a founder's log: an internal.Founding message, the same bytes at every founder. Empty if it
     joined.
 

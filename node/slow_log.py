@@ -12,7 +12,7 @@ LINES_PER_S: Final = 100
 """What is slow beyond that is passed over: a member that is behind with everything must not spend its time on texts."""
 
 
-class SlowLines:
+class SlowLog:
     """Writes them by `warn(message, **fields)`, for what took longer than `limit_s`; `unix_s` is the time of day."""
 
     def __init__(self, warn: Callable[..., None], limit_s: float, unix_s: Callable[[], float] = time.time) -> None:

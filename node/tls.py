@@ -9,7 +9,7 @@ from kvorum.node.config import ClientTls, Config, PeerTls
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire import tls as wire
-from kvorum.wire.tls import Renewed, RenewedContext, UnusableFile
+from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
 from kvorum.wire.tls.files import check_readable, read_revoked
 from kvorum.wire.tls.guard import Guard
 
@@ -40,17 +40,17 @@ def client_context(tls: PeerTls) -> ssl.SSLContext:
     )
 
 
-def listening(tls: ClientTls | PeerTls, log: Logger) -> Renewed[ssl.SSLContext]:
+def listening(tls: ClientTls | PeerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """The same as `server_context`, as new as the files are."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
-    return Renewed(files, lambda: server_context(tls), log)
+    return Reloadable(files, lambda: server_context(tls), log)
 
 
 def connecting(tls: PeerTls, log: Logger) -> ssl.SSLContext:
     """The same as `client_context`; each connection begins with the newest files, and fails while they were never of
     use."""
     files = (tls.client_cert_file, tls.client_key_file, tls.trusted_ca_file, tls.crl_file)
-    return RenewedContext(Renewed(files, lambda: client_context(tls), log))
+    return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))
 
 
 def asks_for_certificates(tls: ClientTls | PeerTls) -> bool:

@@ -13,8 +13,8 @@ from typing import Final
 
 SOURCES: Final = (
     ("kv", "KeyCalls"),
-    ("cluster", "AdministrationCalls"),
-    ("auth", "UserCalls"),
+    ("cluster", "ClusterCalls"),
+    ("auth", "AuthCalls"),
 )
 
 IN_LOOP: Final = ("snapshot",)
@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
-    from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    from kvorum.client.blocking.fast_path_calls import FastPathCalls
     from kvorum.client.calls.auth import Access
     from kvorum.client.interfaces import Timeout
     from kvorum.client.operations import Condition, Operation
@@ -60,7 +60,7 @@ class BlockingCalls:
     """Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
 
     @cached_property
-    def _calls(self) -> ShortcutCalls | AsyncClient:
+    def _calls(self) -> FastPathCalls | AsyncClient:
         """What makes the calls."""
         raise NotImplementedError
 

@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.client.transport.upstream import encode
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import Later, Passage, enter
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, enter
 from kvorum.proxy.tenants.tenant import OPEN, Tenant
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens, named_user, plain_token
@@ -59,7 +59,7 @@ class Caller:
         """Whose share of the reply budget a call on this connection uses."""
         return self.tenant or connection_of(connection) or connection
 
-    def enter(self, path: str, message: bytes) -> tuple[bytes, Passage | None]:
+    def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """A call of this caller's: (the request for the server, what its replies go through, or None).
 
         Raises ApiError for one that may not be made, and Later when that is not known yet.
@@ -99,7 +99,7 @@ class Callers:
         """Who makes this call. Raises ApiError when nobody may make it, or when it is not known yet who it is."""
         try:
             return self.resolve_or_wait(connection, head)
-        except Later as later:
+        except AdmissionPending as later:
             later.join(_leave, 0)
             raise ApiError(NOT_CHECKED) from None
 
@@ -159,8 +159,8 @@ class Callers:
             if user is None:
                 named = named_user(plain)
                 if named is None:
-                    raise Later(partial(tokens.find, plain, tenants.users, fields))
-                raise Later(partial(tokens.check, plain, named, fields))
+                    raise AdmissionPending(partial(tokens.find, plain, tenants.users, fields))
+                raise AdmissionPending(partial(tokens.check, plain, named, fields))
         tenant = tenants.find(user, connection.peer_common_name, head.authority)
         if tenant is None:
             raise ApiError(NO_TENANT)

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvorum.client.transport.interfaces import Call, Way
+from kvorum.client.transport.interfaces import Call, Transport
 from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.response_filter import Later, Passage, Retry
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream
 from kvorum.wire.head import Head
@@ -40,7 +40,7 @@ def answer(connection: ServerConnection, stream_id: int, code: int, text: str, m
 
 
 def answer_through(
-    passage: Passage, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
+    passage: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
 ) -> None:
     """The same for a caller in a namespace."""
     answer(connection, stream_id, *passage.settle(code, text, message))
@@ -60,7 +60,7 @@ def _passing(call: Call, callers: Callers, path: str) -> UnaryHandler:
             request, passage = (message, None) if caller.plain else caller.enter(path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
-        except Later as later:
+        except AdmissionPending as later:
             later.join(again(handle, connection, stream_id, head, message), len(message))
         else:
             done = partial(answer, connection, stream_id)
@@ -90,7 +90,7 @@ class Relays:
     place in the queue is given up.
     """
 
-    def __init__(self, upstream: Way, callers: Callers, budget: ReplyBudget | None = None) -> None:
+    def __init__(self, upstream: Transport, callers: Callers, budget: ReplyBudget | None = None) -> None:
         """RangeStream calls wait for `budget`."""
         self.budget = budget
         self.upstream = upstream
@@ -130,7 +130,7 @@ class Relay:
         self._deadline_at = None if head.timeout_s is None else self._loop.time() + head.timeout_s
         self._give_up_at = 0.0
         self._message: bytes | None = None
-        self._passage: Passage | None = None
+        self._response_filter: ResponseFilter | None = None
         self._cancelled = False
         self._call: ClientStream | None = None
 
@@ -144,10 +144,10 @@ class Relay:
     def _enter(self, message: bytes) -> None:
         try:
             self._caller = self._relays.callers.resolve_or_wait(self.stream.connection, self._head)
-            self._message, self._passage = self._caller.enter(self.path, message)
+            self._message, self._response_filter = self._caller.enter(self.path, message)
         except ApiError as error:
             self.end(error.status)
-        except Later as later:
+        except AdmissionPending as later:
             later.join(partial(self._enter_again, message), len(message))
         else:
             if self._caller.tenant is not None:
@@ -195,9 +195,9 @@ class Relay:
 
     def on_reply(self, message: bytes) -> None:
         """One reply from upstream."""
-        if self._passage is not None:
+        if self._response_filter is not None:
             try:
-                message = self._passage.reply(message)
+                message = self._response_filter.reply(message)
             except ApiError as error:
                 self.end(error.status)
                 return
@@ -216,8 +216,8 @@ class Relay:
         if code == Code.UNAVAILABLE and (unsent or unanswered) and self._may_repeat():
             self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
-            if self._passage is not None:
-                self._passage.end(code)
+            if self._response_filter is not None:
+                self._response_filter.end(code)
             self.end(Status(code, text))
 
     def end(self, status: Status) -> None:
@@ -233,8 +233,8 @@ class Relay:
             self._caller.tenant.streams.pop(self, None)
         call, self._call = self._call, None
         if call is not None:
-            if self._passage is not None:
-                self._passage.end(Code.CANCELLED)
+            if self._response_filter is not None:
+                self._response_filter.end(Code.CANCELLED)
             call.cancel()
 
     def _ask(self) -> None:
@@ -248,8 +248,8 @@ class Relay:
     def _retry(self) -> None:
         if not self._cancelled:
             self._ask()
-        elif self._passage is not None:
-            self._passage.end(Code.CANCELLED)
+        elif self._response_filter is not None:
+            self._response_filter.end(Code.CANCELLED)
 
     def _may_repeat(self) -> bool:
         now = self._loop.time()

@@ -19,7 +19,7 @@ from kvorum.methods import DELETE_RANGE, TXN
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.response_filter import Later, Passage
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, is_gone
@@ -58,7 +58,7 @@ class LargeReads:
             request, passage = (message, None) if caller.plain else caller.enter(kind.path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
-        except Later as later:
+        except AdmissionPending as later:
             later.join(calls.again(partial(self._handle, kind), connection, stream_id, head, message), len(message))
         else:
             call = kind(self, connection, stream_id, head, caller, request, passage)
@@ -71,7 +71,7 @@ class LargeReads:
 class BudgetedCall:
     """One unary call; the upstream calls it with the outcome."""
 
-    __slots__ = ("_caller", "_connection", "_has_slot", "_head", "_passage", "_reads", "_request", "_stream_id")
+    __slots__ = ("_caller", "_connection", "_has_slot", "_head", "_reads", "_request", "_response_filter", "_stream_id")
 
     path: ClassVar[str]
 
@@ -83,7 +83,7 @@ class BudgetedCall:
         head: Head,
         caller: Caller,
         request: bytes,
-        passage: Passage | None,
+        passage: ResponseFilter | None,
     ) -> None:
         self._reads = reads
         self._connection = connection
@@ -91,7 +91,7 @@ class BudgetedCall:
         self._head = head
         self._caller = caller
         self._request = request
-        self._passage = passage
+        self._response_filter = passage
         self._has_slot = False
 
     def send(self) -> None:
@@ -122,8 +122,8 @@ class BudgetedCall:
         return True
 
     def _respond(self, code: int, text: str, reply: bytes) -> None:
-        if self._passage is not None:
-            code, text, reply = self._passage.settle(code, text, reply)
+        if self._response_filter is not None:
+            code, text, reply = self._response_filter.settle(code, text, reply)
         calls.answer(self._connection, self._stream_id, code, text, reply)
 
     @property

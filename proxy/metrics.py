@@ -13,9 +13,9 @@ from kvorum.errors import CODE_NAMES
 from kvorum.methods import HEALTH_WATCH, KEEP_ALIVE, OBSERVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.wire.routes import Route
 
-Figures = dict[str, Any]
+MetricValues = dict[str, Any]
 
-Measure = Callable[[], Figures]
+Measure = Callable[[], MetricValues]
 """What a service counts, now."""
 
 
@@ -95,16 +95,16 @@ def add(one: Any, other: Any) -> Any:
     return [[list(values), number] for values, number in sums.items()]
 
 
-def total(parts: Iterable[Figures]) -> Figures:
+def total(parts: Iterable[MetricValues]) -> MetricValues:
     """The sums of all figures."""
-    sums: Figures = {}
+    sums: MetricValues = {}
     for part in parts:
         for name, figure in part.items():
             sums[name] = add(sums[name], figure) if name in sums else figure
     return sums
 
 
-def grpc_figures(routes: Mapping[str, Route]) -> Figures:
+def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
     """What the wire counts for each method."""
     started, handled, received, sent = [], [], [], []
     for path, route in routes.items():

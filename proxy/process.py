@@ -13,30 +13,30 @@ from typing import Any, Final, Protocol
 
 import uvloop
 
-from kvorum.client.transport.endpoint_sync import Sync
+from kvorum.client.transport.endpoint_sync import EndpointSync
 from kvorum.client.transport.endpoints import Endpoint, Endpoints
-from kvorum.client.transport.health import Probes
-from kvorum.client.transport.upstream import Dialing, Upstream
+from kvorum.client.transport.health import HealthProber
+from kvorum.client.transport.upstream import DialOptions, Upstream
 from kvorum.json.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
-from kvorum.proxy.http.console import ConsoleHttp, Use
+from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
-from kvorum.proxy.http.routes import Pages
+from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.listeners import BACKLOG, BoundSocket
-from kvorum.proxy.metrics import Figures
+from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.services import Services
 from kvorum.proxy.tls import PAGES, connecting, listening
-from kvorum.proxy.worker_context import Worker
-from kvorum.proxy.worker_metrics import Siblings
+from kvorum.proxy.worker_context import WorkerContext
+from kvorum.proxy.worker_metrics import WorkerMetrics
 from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ClientLimits, ServerLimits
 from kvorum.wire.server import Server
-from kvorum.wire.tls import Renewed
-from kvorum.wire.tls.listener import Refusals, TlsListener
+from kvorum.wire.tls import Reloadable
+from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 DRAIN_S: Final = 5.0
 """How long running calls are awaited at a stop."""
@@ -52,32 +52,32 @@ WAITING_CALLS: Final = 100_000
 class Proxy:
     """One worker: listeners and pages on one side, an upstream on the other, the services between them."""
 
-    def __init__(self, worker: Worker, logger: Logger) -> None:
+    def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         config = self._config = worker.config
         self._worker = worker
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._listen_tls = listening(config.listen_tls, logger) if config.listen_tls is not None else None
         self._fetch_tls = connecting(config.upstream_tls, logger, PAGES)
-        self._refusals = Refusals(logger, "rejected connection on client endpoint", time.monotonic)
+        self._refusals = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         self._tasks: set[asyncio.Task[None]] = set()
         self._rendering = asyncio.Lock()
         self._listeners: list[asyncio.Server | TlsListener] = []
 
         # The way up.
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dialing(config, logger), logger)
-        self._probes = Probes(self.upstream)
-        self._sync: Sync | None = None
+        self._probes = HealthProber(self.upstream)
+        self._sync: EndpointSync | None = None
         if config.endpoints_auto_sync_interval_s > 0:
-            self._sync = Sync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
+            self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
 
         self.services = Services(worker, self.upstream, logger)
-        self._siblings = Siblings(worker.run_dir, worker.index, config.workers, self.figures)
-        pages = Pages(self.upstream, self._spawn, self._own_metrics, self._tls_of)
+        self._siblings = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.figures)
+        pages = HttpRoutes(self.upstream, self._spawn, self._own_metrics, self._tls_of)
         limits = server_limits(config)
         self._side_thread = SideThread(self._loop)
         self._gateway: JsonGateway | None = None
-        http: Pages | ConsoleHttp = pages
+        http: HttpRoutes | ConsoleHttp = pages
         if config.enable_console:
             http = self._console(pages, limits)
         self.server = Server(
@@ -130,29 +130,29 @@ class Proxy:
         self._side_thread.close()
         self.services.close()
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """All that this worker counts."""
-        parts = [self._own_figures(), self.services.figures(), metrics.grpc_figures(self.server.routes)]
+        parts = [self._own_figures(), self.services.figures(), metrics.grpc_metrics(self.server.routes)]
         if self._gateway is not None:
-            parts.append(metrics.grpc_figures(self._gateway.routes))
+            parts.append(metrics.grpc_metrics(self._gateway.routes))
         return metrics.total(parts)
 
     # Within.
 
-    def _console(self, pages: Pages, limits: ServerLimits) -> ConsoleHttp:
+    def _console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         """The console, and the API as JSON, before the other pages."""
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
             unary=unary_for_json(services.unary, now),
             streams=streams_for_json(services.streams, now),
             call_later=self._loop.call_later,
-            run_aside=self._side_thread.run,
+            run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
         )
-        use = Use(services.callers, services.unary[RANGE], self._siblings.figures, self._spawn, now)
+        use = UsageEndpoint(services.callers, services.unary[RANGE], self._siblings.figures, self._spawn, now)
         return ConsoleHttp(pages, self._gateway, use, has_tenants=bool(self._config.namespaces_file))
 
-    async def _open(self, server: Server, place: BoundSocket, tls: Renewed[ssl.SSLContext] | None) -> None:
+    async def _open(self, server: Server, place: BoundSocket, tls: Reloadable[ssl.SSLContext] | None) -> None:
         sock = place.socket()
         opened: asyncio.Server | TlsListener
         if tls is not None:
@@ -164,7 +164,7 @@ class Proxy:
             opened = await self._loop.create_server(server.protocol_factory, sock=sock, backlog=BACKLOG)
         self._listeners.append(opened)
 
-    def _own_figures(self) -> Figures:
+    def _own_figures(self) -> MetricValues:
         return {
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
@@ -194,7 +194,7 @@ class Proxy:
             self._loop.call_exception_handler({"message": "a task failed", "exception": error})
 
 
-def _render(figures: Figures) -> bytes:
+def _render(figures: MetricValues) -> bytes:
     from kvorum.proxy.http.exporter import render  # with a large library
 
     return render(figures)
@@ -212,7 +212,7 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
     )
 
 
-def dialing(config: ProxyConfig, logger: Logger) -> Dialing:
+def dialing(config: ProxyConfig, logger: Logger) -> DialOptions:
     """How members are connected to."""
     limits = ClientLimits(
         message_bytes=config.max_recv_bytes,
@@ -224,7 +224,7 @@ def dialing(config: ProxyConfig, logger: Logger) -> Dialing:
         waiting_calls=WAITING_CALLS,
     )
     tls = connecting(config.upstream_tls, logger)
-    return Dialing(limits, tls if config.upstream_tls.wanted else None, tls)
+    return DialOptions(limits, tls if config.upstream_tls.wanted else None, tls)
 
 
 class Control(Protocol):
@@ -237,14 +237,14 @@ class Control(Protocol):
         """The proxy serves."""
 
 
-def run(worker: Worker, logger: Logger, control: Control) -> None:
+def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     """Run one worker until it is told to stop. Raises what no worker may go on after."""
     malloc.keep_large_buffers()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_run(worker, logger, control))
 
 
-async def _run(worker: Worker, logger: Logger, control: Control) -> None:
+async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
     failures: list[BaseException] = []

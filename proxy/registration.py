@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import orjson
 
-from kvorum.client.transport.interfaces import Calls, Stream
+from kvorum.client.transport.interfaces import BasicTransport, Stream
 from kvorum.client.transport.replies import read_as
 from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import ApiError
@@ -36,7 +36,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again
-from kvorum.proxy.namespaces.response_filter import Later
+from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.ranges import end_of_prefix
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
@@ -96,7 +96,7 @@ class MemberList:
                 caller.tenant.count_request(MEMBER_LIST)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
-        except Later as later:
+        except AdmissionPending as later:
             later.join(again(self._answer, connection, stream_id, head, message), len(message))
         else:
             members = [] if self._registry is None else self._registry.members
@@ -107,7 +107,7 @@ class Registry:
     """The proxies that are registered under a prefix; followed by a watch, and read anew when that is lost: they are
     few, and the cluster may have been restored to an earlier state meanwhile."""
 
-    def __init__(self, upstream: Calls, prefix: bytes, *, call_later: CallLater, logger: Logger) -> None:
+    def __init__(self, upstream: BasicTransport, prefix: bytes, *, call_later: CallLater, logger: Logger) -> None:
         """`prefix`: of the keys, with the namespace and the `/` behind it."""
         self._upstream = upstream
         self._prefix = prefix
@@ -196,7 +196,7 @@ class OwnKey:
     """This proxy's own key."""
 
     def __init__(
-        self, upstream: Calls, key: bytes, value: bytes, ttl_s: int, *, call_later: CallLater, logger: Logger
+        self, upstream: BasicTransport, key: bytes, value: bytes, ttl_s: int, *, call_later: CallLater, logger: Logger
     ) -> None:
         self._upstream = upstream
         self._key = key

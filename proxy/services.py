@@ -17,29 +17,29 @@ from typing import Protocol
 from kvorum import errors
 from kvorum import methods as paths
 from kvorum.client.leasing.guards import LeasingKeys
-from kvorum.client.leasing.transport import LeasingWay
-from kvorum.client.transport.interfaces import Way
+from kvorum.client.leasing.transport import LeasingTransport
+from kvorum.client.transport.interfaces import Transport
 from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import LEASE_REVOKE
 from kvorum.proxy import calls
-from kvorum.proxy.cache.invalidation import Learner
+from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import RangeCache
-from kvorum.proxy.cache.reads import CachedReads, LearningUpstream
+from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.lease.keep_alive import KeepAliveService
-from kvorum.proxy.metrics import Figures, Measure, total
+from kvorum.proxy.metrics import Measure, MetricValues, total
 from kvorum.proxy.registration import MemberList, OwnKey, Registry, registered_value
 from kvorum.proxy.tenants.service import TenantService
-from kvorum.proxy.tenants.shared_usage import Shares
+from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
-from kvorum.proxy.tenants.tracking import Tracking
+from kvorum.proxy.tenants.tracking import UsageTracker
 from kvorum.proxy.watch.service import WatchService
-from kvorum.proxy.worker_context import Worker, knows_certificates
+from kvorum.proxy.worker_context import WorkerContext, knows_certificates
 from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler
@@ -58,7 +58,7 @@ class Service(Protocol):
 class PassThrough:
     """What is passed on as it is."""
 
-    def __init__(self, upstream: Way, callers: Callers, relays: Relays) -> None:
+    def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
         self._upstream = upstream
         self._callers = callers
         self._relays = relays
@@ -85,7 +85,7 @@ class PassThrough:
 class Services:
     """All methods of the API: `unary` and `streams`, by path."""
 
-    def __init__(self, worker: Worker, upstream: Upstream, logger: Logger) -> None:
+    def __init__(self, worker: WorkerContext, upstream: Upstream, logger: Logger) -> None:
         config = worker.config
         loop = asyncio.get_running_loop()
         self._worker = worker
@@ -94,10 +94,10 @@ class Services:
 
         # Who calls.
         tenants = tokens = None
-        self._shares: Shares | None = None
+        self._shares: SharedUsage | None = None
         if worker.namespaces is not None:
             if worker.run_dir is not None:
-                self._shares = Shares(f"{worker.run_dir}/tenants", worker.index, config.workers)
+                self._shares = SharedUsage(f"{worker.run_dir}/tenants", worker.index, config.workers)
             tenants, tokens = Tenants(loop.time, self._shares), Tokens(upstream)
         self.callers = Callers(os.fsencode(config.namespace), tenants, tokens)
 
@@ -106,17 +106,17 @@ class Services:
         if worker.run_dir is not None and config.workers > 1:
             shared = open_shared(Path(worker.run_dir) / "seen", worker.index, config.workers)
         self.cache = RangeCache(shared=shared)
-        learner = Learner(self.cache)
-        self.leasing: LeasingWay | None = None
+        learner = Invalidator(self.cache)
+        self.leasing: LeasingTransport | None = None
         if config.leasing_prefix:
-            self.leasing = LeasingWay(
+            self.leasing = LeasingTransport(
                 upstream,
                 LeasingKeys(os.fsencode(config.namespace), os.fsencode(config.leasing_prefix)),
                 now=loop.time,
                 call_later=loop.call_later,
                 logger=logger,
             )
-        way = LearningUpstream(self.leasing or upstream, learner)
+        way = InvalidatingUpstream(self.leasing or upstream, learner)
 
         # A later service takes the methods it has from those before it.
         budget = ReplyBudget(loop.call_later, loop.time)
@@ -157,7 +157,7 @@ class Services:
         tenancy: TenantService | None = None
         if tenants is not None and tokens is not None:
             assert worker.namespaces is not None
-            tracking = Tracking(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
+            tracking = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.on_change(tracking.move)
             tenancy = TenantService(
                 config.namespaces_file,
@@ -213,7 +213,7 @@ class Services:
         known = [one for one in (self._registration, self.leasing) if one is not None]
         waiting = set(known)
 
-        def gone(one: OwnKey | LeasingWay) -> None:
+        def gone(one: OwnKey | LeasingTransport) -> None:
             waiting.remove(one)
             if not waiting:
                 left()
@@ -228,7 +228,7 @@ class Services:
         if self._shares is not None:
             self._shares.close()
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What the services count."""
         return total([measure() for measure in self._measures])
 

@@ -27,10 +27,10 @@ from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import DRAIN_S, run
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile
 from kvorum.proxy.tls import listen_context, upstream_context
-from kvorum.proxy.worker_context import Worker, namespaces_file
+from kvorum.proxy.worker_context import WorkerContext, namespaces_file
 from kvorum.runtime.exit import StartFailed
-from kvorum.runtime.fd_limits import FdWatch, raise_fd_limit
-from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode, tie_to_parent
+from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
+from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode, tie_to_parent
 from kvorum.runtime.liveness import BUSY_LIMIT_S, Activity, AwakeClock
 from kvorum.runtime.socket_dir import SocketDir, make_socket_dir, shared_places
 from kvorum.runtime.spawn import STOP_SIGNALS, ChildProcess
@@ -42,7 +42,7 @@ EXIT_FAILED: Final = 1
 READY: Final = "started gRPC proxy"
 BEAT_S: Final = 1.0
 SILENCE_S: Final = 10.0
-FIRST_WORD_S: Final = 30.0
+FIRST_MESSAGE_S: Final = 30.0
 STOP_LIMIT_S: Final = DRAIN_S + 5.0
 UNREADY_MAX: Final = 3
 """Times that a worker may die in a row before it is ready."""
@@ -69,7 +69,7 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)
     try:
         if config.workers == 1:
-            return _serve_alone(Worker(config, 0, None, places[0], metrics, namespaces), logger)
+            return _serve_alone(WorkerContext(config, 0, None, places[0], metrics, namespaces), logger)
         return Supervisor(config, places, metrics, namespaces, logger).run()
     finally:
         for place in (*places, *([metrics] if metrics is not None else [])):
@@ -110,7 +110,7 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
 def _watch_descriptors(logger: Logger) -> None:
     """From now on, in the running loop."""
     loop = asyncio.get_running_loop()
-    watch = FdWatch(logger)
+    watch = FdMonitor(logger)
 
     def look() -> None:
         watch.look(time.monotonic())
@@ -125,7 +125,7 @@ def _watch_descriptors(logger: Logger) -> None:
 class _Signals:
     """The control of a worker that is the proxy."""
 
-    def __init__(self, worker: Worker, logger: Logger) -> None:
+    def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         self._worker = worker
         self._logger = logger
         self.received: int | None = None
@@ -151,7 +151,7 @@ class _Signals:
         notify_ready(os.environ, self._logger)
 
 
-def _serve_alone(worker: Worker, logger: Logger) -> int:
+def _serve_alone(worker: WorkerContext, logger: Logger) -> int:
     """A failure cuts all connections, and the proxy begins anew: it keeps nothing that could be broken still."""
     unready = 0
     while True:
@@ -185,7 +185,7 @@ class _Line:
         loop = asyncio.get_running_loop()
         lifeline = self._lifeline
 
-        def on_word() -> None:
+        def on_control_message() -> None:
             if lifeline.stop_requested():
                 loop.remove_reader(lifeline.fileno())
                 stop()
@@ -194,7 +194,7 @@ class _Line:
             lifeline.beat(time.monotonic())
             loop.call_later(BEAT_S, beat)
 
-        loop.add_reader(lifeline.fileno(), on_word)
+        loop.add_reader(lifeline.fileno(), on_control_message)
         loop.add_signal_handler(signal.SIGHUP, reload)
         beat()
         _watch_descriptors(self._logger)
@@ -203,7 +203,7 @@ class _Line:
         self._lifeline.ready()
 
 
-def run_worker(worker: Worker, lifeline: Lifeline, parent_pid: int) -> None:
+def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> None:
     """The target of a worker's process."""
     tie_to_parent(parent_pid, f"kvorum-proxy{worker.index}")
     os.set_inheritable(lifeline.fileno(), False)
@@ -224,7 +224,7 @@ class _Running:
     line: socket.socket
     activity: Activity
     heard_s: float
-    limit_s: float = FIRST_WORD_S
+    limit_s: float = FIRST_MESSAGE_S
     ready: bool = False
     reload_missed: bool = False
     """SIGHUP came before it could take it."""
@@ -307,7 +307,9 @@ class Supervisor:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         with theirs:
-            worker = Worker(self._config, index, run_dir.address, self._places[index], self._metrics, self._namespaces)
+            worker = WorkerContext(
+                self._config, index, run_dir.address, self._places[index], self._metrics, self._namespaces
+            )
             arguments = (worker, Lifeline(theirs.fileno(), BEAT_S), os.getpid())
             process = ChildProcess(run_worker, arguments, f"kvorum-proxy{index}", run_dir.inherited_fds)
             process.start()
@@ -367,7 +369,7 @@ class Supervisor:
                 return
             worker.heard_s = now
             worker.limit_s = SILENCE_S
-            if decode(packet)[0] is Word.READY:
+            if decode(packet)[0] is ControlMessage.READY:
                 worker.ready = True
                 if worker.reload_missed:
                     _tell_reload(worker)
@@ -404,6 +406,6 @@ def _tell_reload(worker: _Running) -> None:
 
 def _tell_stop(line: socket.socket) -> None:
     try:
-        line.send(encode(Word.STOP))
+        line.send(encode(ControlMessage.STOP))
     except OSError:
         return  # it is gone, or will be killed when the time is over

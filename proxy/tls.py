@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.proxy.config import ListenTls, UpstreamTls
 from kvorum.telemetry.log import Logger
 from kvorum.wire import tls as wire
-from kvorum.wire.tls import Renewed, RenewedContext, UnusableFile
+from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
 from kvorum.wire.tls.files import read_revoked
 from kvorum.wire.tls.guard import Guard
 
@@ -54,13 +54,13 @@ def connecting(tls: UpstreamTls, log: Logger, alpn: tuple[str, ...] = ("h2",)) -
     """The same as `upstream_context`; each connection begins with the newest files, and fails while they were never of
     use."""
     files = (tls.cert_file, tls.key_file, tls.ca_file)
-    return RenewedContext(Renewed(files, lambda: upstream_context(tls, alpn), log))
+    return ReloadingContext(Reloadable(files, lambda: upstream_context(tls, alpn), log))
 
 
-def listening(tls: ListenTls, log: Logger) -> Renewed[ssl.SSLContext]:
+def listening(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     """The same as `listen_context`, as new as the files are."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
-    return Renewed(files, lambda: listen_context(tls), log)
+    return Reloadable(files, lambda: listen_context(tls), log)
 
 
 def common_name(cert_file: str) -> str:

@@ -12,7 +12,7 @@ from kvorum.runtime.exit import StartFailed
 
 
 @dataclass(frozen=True, slots=True)
-class Worker:
+class WorkerContext:
     """One of `config.workers` processes."""
 
     config: ProxyConfig

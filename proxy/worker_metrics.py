@@ -11,13 +11,13 @@ from typing import Final
 
 import orjson
 
-from kvorum.proxy.metrics import Figures, Measure, total
+from kvorum.proxy.metrics import Measure, MetricValues, total
 
 TIMEOUT_S: Final = 2.0
 ANSWER_BYTES: Final = 16 * 1024 * 1024
 
 
-class Siblings:
+class WorkerMetrics:
     """The workers 0 to `count` - 1, of which this is `index`; `run_dir` is None when it is alone."""
 
     def __init__(self, run_dir: str | None, index: int, count: int, measure: Measure) -> None:
@@ -38,7 +38,7 @@ class Siblings:
         if self._server is not None:
             self._server.close()
 
-    async def figures(self) -> Figures:
+    async def figures(self) -> MetricValues:
         """The sums over all workers that answer in time."""
         others = [self._ask(index) for index in range(self._count) if index != self._index]
         answers = await asyncio.gather(*others)
@@ -52,12 +52,12 @@ class Siblings:
         writer.write(orjson.dumps(self._measure()))
         writer.close()
 
-    async def _ask(self, index: int) -> Figures | None:
+    async def _ask(self, index: int) -> MetricValues | None:
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(self._path(index), limit=ANSWER_BYTES)
                 try:
-                    figures: Figures = orjson.loads(await reader.read())
+                    figures: MetricValues = orjson.loads(await reader.read())
                 finally:
                     writer.close()
         except (OSError, TimeoutError, orjson.JSONDecodeError):

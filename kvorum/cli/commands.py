@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple, NoReturn
 
-from kvorum.cli.flags import BOOL, BadFlag, Flag, Given, HelpWanted, parse
+from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpRequested, ParsedFlags, parse
 
 EXIT_FAILED: Final = 1
 EXIT_BAD_FORMAT: Final = 4
@@ -22,7 +22,7 @@ COMPLETE: Final = "__complete"
 """What shells call, with the words so far, the last being the one to complete."""
 
 
-class Failed(Exception):
+class CommandFailed(Exception):
     """Ends a command with `Error: TEXT`, if there is one, and an exit code. A hint is a line of its own: scripts know
     the texts."""
 
@@ -40,7 +40,7 @@ class Command(NamedTuple):
     help: str
     """One line."""
     run: str = ""
-    """What runs it: `package.module:function`, given a `Call`; empty for a group."""
+    """What runs it: `package.module:function`, given a `Invocation`; empty for a group."""
     arguments: str = ""
     flags: tuple[Flag, ...] = ()
     """With those of a group, its commands have them too."""
@@ -52,12 +52,12 @@ class Command(NamedTuple):
     hidden: bool = False
 
 
-class Call(NamedTuple):
+class Invocation(NamedTuple):
     """A command line as it was understood."""
 
     path: tuple[Command, ...]
     """From the root to the command."""
-    given: Given
+    given: ParsedFlags
 
     @property
     def command(self) -> Command:
@@ -147,13 +147,13 @@ def _distance(one: str, other: str) -> int:
     return row[-1]
 
 
-def call(root: Command, arguments: Sequence[str]) -> Call:
+def call(root: Command, arguments: Sequence[str]) -> Invocation:
     """Read a command line. Raises UnknownCommand, BadFlag and HelpWanted."""
     path, left = find(root, arguments)
-    return Call(path, parse(flags_of(path), left))
+    return Invocation(path, parse(flags_of(path), left))
 
 
-def handler(command: Command) -> Callable[[Call], int | None]:
+def handler(command: Command) -> Callable[[Invocation], int | None]:
     """The function that runs a command. Raises Failed if that lacks a package."""
     module, _, name = command.run.partition(":")
     try:
@@ -163,7 +163,7 @@ def handler(command: Command) -> Callable[[Call], int | None]:
             raise
         from kvorum.runtime.exit import missing
 
-        raise Failed(missing(str(error.name))) from error
+        raise CommandFailed(missing(str(error.name))) from error
     return found  # type: ignore[no-any-return]  # a test resolves the names of all commands
 
 
@@ -181,9 +181,9 @@ def run(root: Command, arguments: Sequence[str]) -> int:
     try:
         made = call(root, arguments)
         if not made.command.run:
-            raise HelpWanted
+            raise HelpRequested
         return handler(made.command)(made) or 0
-    except HelpWanted:
+    except HelpRequested:
         from kvorum.cli.help import page
 
         sys.stdout.write(page(find(root, arguments)[0]))
@@ -198,7 +198,7 @@ def run(root: Command, arguments: Sequence[str]) -> int:
         if error.encoding != "utf-8":
             raise
         return say("names and passwords must be UTF-8; only keys and values may be any bytes", EXIT_BAD_ARGUMENTS)
-    except Failed as error:
+    except CommandFailed as error:
         return say(f"{error.text}\n{error.hint}".rstrip("\n"), error.code) if error.text else error.code
 
 

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.cli.commands import EXIT_FAILED, Call, Command, Failed, UnknownCommand, find, flags_of
-from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpWanted, parse
+from kvorum.cli.commands import EXIT_FAILED, Command, CommandFailed, Invocation, UnknownCommand, find, flags_of
+from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpRequested, parse
 
 _BASH: Final = """\
 _NAME() {
@@ -94,11 +94,11 @@ def command(program: str) -> Command:
     )
 
 
-def completion(call: Call) -> None:
+def completion(call: Invocation) -> None:
     """Runs `completion`."""
     arguments = call.given.arguments
     if len(arguments) != 1 or arguments[0] not in SCRIPTS:
-        raise Failed(f"completion needs one of {', '.join(SCRIPTS)}", EXIT_FAILED)
+        raise CommandFailed(f"completion needs one of {', '.join(SCRIPTS)}", EXIT_FAILED)
     sys.stdout.write(SCRIPTS[arguments[0]].replace("NAME", call.path[0].name))
 
 
@@ -138,7 +138,7 @@ def _choices(path: Sequence[Command], before: Sequence[str]) -> list[str]:
     """What the next argument may be, where the command's line of usage has a choice such as `read|write`."""
     try:
         place = len(parse(flags_of(path), before).arguments)
-    except (BadFlag, HelpWanted):
+    except (BadFlag, HelpRequested):
         return []
     shape = path[-1].arguments.split()[place : place + 1]
     return [word for one in shape if "|" in one for word in one.split("|")]

@@ -21,7 +21,7 @@ class BadFlag(Exception):
     """A command line that cannot be read, in the words of Go's tools."""
 
 
-class HelpWanted(Exception):
+class HelpRequested(Exception):
     """`--help` was among the arguments."""
 
 
@@ -66,7 +66,7 @@ def number(name: str, help: str, default: int = 0) -> Flag:
     return Flag(name, INT, default, help)
 
 
-class Given:
+class ParsedFlags:
     """What a command line says: its arguments, and the value of each flag."""
 
     def __init__(self, flags: Iterable[Flag]) -> None:
@@ -90,9 +90,9 @@ class Given:
         self.changed.add(flag.name)
 
 
-def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> Given:
+def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> ParsedFlags:
     """Read a command line. Raises BadFlag and HelpWanted."""
-    given = Given(flags)
+    given = ParsedFlags(flags)
     shorts = {flag.short: flag for flag in given.flags.values() if flag.short}
     rest = list(reversed(arguments))
     while rest:
@@ -110,14 +110,14 @@ def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> Given:
     return given
 
 
-def _long(given: Given, argument: str, rest: list[str]) -> None:
+def _long(given: ParsedFlags, argument: str, rest: list[str]) -> None:
     name, mark, value = argument[2:].partition("=")
     if not name or name.startswith("-"):
         raise BadFlag(f"bad flag syntax: {argument}")
     flag = given.flags.get(name)
     if flag is None:
         if name == "help":
-            raise HelpWanted
+            raise HelpRequested
         raise BadFlag(f"unknown flag: --{name}")
     if not mark:
         if flag.kind == BOOL:
@@ -129,14 +129,14 @@ def _long(given: Given, argument: str, rest: list[str]) -> None:
     _put(given, flag, value)
 
 
-def _short(given: Given, shorts: Mapping[str, Flag], letters: str, rest: list[str]) -> None:
+def _short(given: ParsedFlags, shorts: Mapping[str, Flag], letters: str, rest: list[str]) -> None:
     whole = letters
     while letters:
         letter, letters = letters[0], letters[1:]
         flag = shorts.get(letter)
         if flag is None:
             if letter == "h":
-                raise HelpWanted
+                raise HelpRequested
             raise BadFlag(f"unknown shorthand flag: '{letter}' in -{whole}")
         if len(letters) > 1 and letters[0] == "=":
             value, letters = letters[1:], ""
@@ -151,7 +151,7 @@ def _short(given: Given, shorts: Mapping[str, Flag], letters: str, rest: list[st
         _put(given, flag, value)
 
 
-def _put(given: Given, flag: Flag, value: str) -> None:
+def _put(given: ParsedFlags, flag: Flag, value: str) -> None:
     try:
         given.put(flag, value)
     except ValueError as error:

@@ -17,7 +17,7 @@ CELLS: Final = 30
 _CLEAR: Final = "\r\x1b[K"
 
 
-class Progress:
+class ProgressBar:
     """`with Progress("restoring", total) as progress: … progress.advance(amount)`; the bar is gone at the end.
 
     A total of 0 is one that nobody knows: then the bar tells only that the work goes on.

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from google.protobuf.message import Message
 
-from kvorum.client.calls.auth import UserCalls
-from kvorum.client.calls.cluster import AdministrationCalls
+from kvorum.client.calls.auth import AuthCalls
+from kvorum.client.calls.cluster import ClusterCalls
 from kvorum.client.calls.kv import KeyCalls, pages
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout
 from kvorum.client.requests import span, watch_request
@@ -21,7 +21,7 @@ from kvorum.pb import rpc_pb2 as rpc
 if TYPE_CHECKING:
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.client.core import Core
-    from kvorum.client.leases import AsyncLease, Renewals
+    from kvorum.client.leases import AsyncLease, LeaseRenewer
     from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
     from kvorum.client.recipes.live import AsyncLive
     from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
@@ -38,7 +38,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
+class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     """A client of a cluster, in one event loop.
 
         async with AsyncClient(["http://a:2379", "http://b:2379"]) as db:
@@ -67,7 +67,7 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
         self._core: Core = Core(
             Settings(endpoints, tls=tls, user=user, password=password, token=token, timeout_s=timeout, limits=limits)
         )
-        self._renewals: Renewals | None = None
+        self._renewals: LeaseRenewer | None = None
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -131,10 +131,10 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> AsyncLease:
         """A lease that is renewed in the background: `async with db.lease(10) as lease`. With `id` one that exists."""
-        from kvorum.client.leases import AsyncLease, Renewals
+        from kvorum.client.leases import AsyncLease, LeaseRenewer
 
         if self._renewals is None:
-            self._renewals = Renewals(self._core)
+            self._renewals = LeaseRenewer(self._core)
         return AsyncLease(self._core, self._renewals, ttl, id)
 
     # Locks and elections.
@@ -237,10 +237,10 @@ class AsyncClient(KeyCalls, AdministrationCalls, UserCalls):
         """The same keys, of which those that it reads are kept in memory while nobody else writes them. All who write
         them must do so by a client or a proxy with leasing, and the same prefix for its own keys. Close it to give up
         what it has. Raises TypeError for a client that is such a view itself."""
-        from kvorum.client.layers.base import CoreView
+        from kvorum.client.layers.base import CoreLayer
         from kvorum.client.leasing.core import LeasingCore
 
-        if isinstance(self._core, CoreView):
+        if isinstance(self._core, CoreLayer):
             raise TypeError("ask the client itself for leasing, and the result for a namespace")
         return client_of(LeasingCore(self._core, to_bytes(prefix)))
 

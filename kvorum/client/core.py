@@ -30,11 +30,11 @@ from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.settings import PythonLog, Settings, log
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, parse_endpoint
-from kvorum.client.transport.health import Silence
+from kvorum.client.transport.health import FailureDetector
 from kvorum.client.transport.replies import unreadable
-from kvorum.client.transport.upstream import Awaited, Dialing, Upstream
+from kvorum.client.transport.upstream import AwaitableCall, DialOptions, Upstream
 from kvorum.errors import AUTH_NOT_ENABLED, Code
-from kvorum.methods import AUTHENTICATE, KEEP_ALIVE, REPEATABLE
+from kvorum.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire.calls import CallHandler, ClientStream, Fields
 from kvorum.wire.client import Call, Channel, RpcError
@@ -59,16 +59,16 @@ class Core:
 
     def __init__(self, settings: Settings) -> None:
         self._endpoints = settings.endpoints
-        self._dialing = Dialing(settings.limits, tls=settings.context, server_name=settings.server_name)
+        self._dialing = DialOptions(settings.limits, tls=settings.context, server_name=settings.server_name)
         self.timeout_s = settings.timeout_s
         self._identity = settings.identity
         self._login: asyncio.Task[None] | None = None
-        self._refusal: Awaited | None = None
+        self._refusal: AwaitableCall | None = None
         """How the last try of the login under way has ended."""
         self._upstream: Upstream | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
-        self._silence: Silence | None = None
+        self._silence: FailureDetector | None = None
         self._tidying: set[asyncio.Task[None]] = set()
 
     @property
@@ -86,7 +86,7 @@ class Core:
         if self._upstream is None:
             self._loop = loop
             self._upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dialing, PythonLog())
-            self._silence = Silence(self._upstream)
+            self._silence = FailureDetector(self._upstream)
         elif self._loop is not loop:
             raise RuntimeError("this client belongs to another event loop: make one in each")
         return self._upstream
@@ -147,7 +147,7 @@ class Core:
         give_up_at = None if limit_s is None else now + limit_s
         logins = 0
         pause_s = PAUSE_S
-        refusal: Awaited | None = None
+        refusal: AwaitableCall | None = None
         while True:
             if identity.must_log_in:
                 await self._logged_in(give_up_at)
@@ -156,13 +156,13 @@ class Core:
             token = identity.token
             if place is None:
                 outcome = upstream.ask(path, message, identity.fields_for(path, request), now, give_up_at)
-                silence.under_way += 1
+                silence.in_flight += 1
                 if silence.timer is None:
                     silence.look_soon()
                 try:
                     await outcome
                 finally:
-                    silence.under_way -= 1
+                    silence.in_flight -= 1
                     silence.answered = True
             else:
                 # It may be about a member that stands still for long, and has nowhere else to go.
@@ -175,13 +175,13 @@ class Core:
                 except DecodeError as error:
                     status = unreadable(error)
                     where = outcome.channel.address
-                    raise fault(status.code, status.message, where, path not in REPEATABLE) from None
+                    raise fault(status.code, status.message, where, path not in IDEMPOTENT) from None
             text = outcome.text
             if text in TOKEN_REFUSED and logins < LOGINS and identity.forget(token):
                 logins += 1
                 now = upstream.now()
                 continue
-            doubt = outcome.sent and path not in REPEATABLE and may_be_applied(code, text)
+            doubt = outcome.sent and path not in IDEMPOTENT and may_be_applied(code, text)
             again = text in NOT_APPLIED or (code == Code.UNAVAILABLE and not doubt)
             if again and endpoint is None and (give_up_at is None or upstream.now() + pause_s < give_up_at):
                 if outcome.head is not None:
@@ -197,7 +197,7 @@ class Core:
                 outcome = refusal  # a member's own word says more than that the others were not reached
             raise self._fault(outcome, doubt)
 
-    def _fault(self, outcome: Awaited, doubt: bool) -> EtcdError:
+    def _fault(self, outcome: AwaitableCall, doubt: bool) -> EtcdError:
         if outcome.code == Code.DEADLINE_EXCEEDED and not outcome.sent:
             return self._unreached()
         return fault(outcome.code, outcome.text, outcome.channel.address, doubt)
@@ -285,7 +285,7 @@ class Core:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     def expecting(self) -> AbstractContextManager[object]:
-        """Something is under way that a member answers at once: see `Silence`."""
+        """Something is under way that a member answers at once: see `FailureDetector`."""
         assert self._silence is not None
         return self._silence
 

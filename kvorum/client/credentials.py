@@ -13,7 +13,7 @@ ANYWHERE: Final = frozenset({STATUS, HASH, HASH_KV, SNAPSHOT})
 Fields = tuple[tuple[bytes, bytes], ...]
 
 
-class Identity:
+class Credentials:
     """A user with a password, for whom tokens come and go; or a token that is given once and for all; or nobody."""
 
     def __init__(self, user: str | None, password: str | None, token: str | None) -> None:

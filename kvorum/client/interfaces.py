@@ -54,7 +54,7 @@ def lost_at(asked_at: float, ttl: int) -> float:
     return asked_at + ttl - min(1.0, ttl * MARGIN)
 
 
-class Asks(Protocol):
+class UnaryCore(Protocol):
     """See `Core`."""
 
     @property
@@ -111,7 +111,7 @@ class OpenCall(Protocol):
         """End the call now."""
 
 
-class Streams(Protocol):
+class StreamingCore(Protocol):
     """What watches are made with: see `Core`."""
 
     @property

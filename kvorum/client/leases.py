@@ -35,7 +35,7 @@ PAUSE_MAX_S: Final = 0.5
 class AsyncLease:
     """A lease that is renewed until it is closed. `async with` grants it and revokes it at the end."""
 
-    def __init__(self, core: Core, renewals: Renewals, ttl: int, id: int = 0) -> None:
+    def __init__(self, core: Core, renewals: LeaseRenewer, ttl: int, id: int = 0) -> None:
         self._core = core
         self._renewals = renewals
         self.id = id
@@ -131,7 +131,7 @@ class _Kept:
         self.timer: asyncio.TimerHandle | None = None
 
 
-class Renewals:
+class LeaseRenewer:
     """Renews all leases of a client on one stream, each when a third of its time has passed."""
 
     def __init__(self, core: Core) -> None:

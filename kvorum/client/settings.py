@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.client.credentials import Identity
+from kvorum.client.credentials import Credentials
 from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.wire.limits import ClientLimits
 
@@ -37,18 +37,18 @@ class TLS(NamedTuple):
         """Raises OSError for a file that cannot be used, ValueError for half a pair."""
         from pathlib import Path
 
-        from kvorum.wire.tls import Renewed, RenewedContext, client_context
+        from kvorum.wire.tls import Reloadable, ReloadingContext, client_context
 
         if (self.certificate is None) != (self.key is None):
             raise ValueError("certificate and key belong together: give both or none")
         ca, certificate, key = (Path(file) if file else None for file in (self.ca, self.certificate, self.key))
-        contexts = Renewed(
+        contexts = Reloadable(
             [str(file) for file in (ca, certificate, key) if file],
             lambda: client_context(ca=ca, certificate=certificate, key=key, verify=self.verify),
             PythonLog(),
         )
         contexts.current()
-        return RenewedContext(contexts)
+        return ReloadingContext(contexts)
 
 
 class Settings:
@@ -67,7 +67,7 @@ class Settings:
         limits: ClientLimits | None,
     ) -> None:
         self.endpoints = read_endpoints(endpoints, tls)
-        self.identity = Identity(user, password, token)
+        self.identity = Credentials(user, password, token)
         self.timeout_s = timeout_s
         self.limits = limits or LIMITS
         self.server_name = tls.server_name if tls is not None else None

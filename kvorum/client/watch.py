@@ -39,7 +39,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.wire.calls import RpcError
 
 if TYPE_CHECKING:
-    from kvorum.client.interfaces import OpenCall, Streams
+    from kvorum.client.interfaces import OpenCall, StreamingCore
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ class AsyncWatchReplies:
     """
 
     def __init__(
-        self, core: Streams, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
+        self, core: StreamingCore, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
     ) -> None:
         """With `progress` replies without events come too: all up to their header's revision has been told. `seen` is
         a revision that the caller knows the cluster to have reached."""
@@ -407,7 +407,7 @@ class AsyncWatch:
     In `async with` it stands from the first line of the block on; else from the first change that is asked for.
     """
 
-    def __init__(self, core: Streams, request: rpc.WatchCreateRequest, *, seen: int = 0) -> None:
+    def __init__(self, core: StreamingCore, request: rpc.WatchCreateRequest, *, seen: int = 0) -> None:
         self.replies = AsyncWatchReplies(core, request, seen=seen)
         self.ready: deque[Change] = deque()
         """Changes that have come and were not asked for yet."""

@@ -36,7 +36,7 @@ GUARDS: Final = (
 NO_STORE: Final = (b"Cache-Control", b"no-store")
 
 
-class Served(Enum):
+class ServerKind(Enum):
     """Who serves the console: it has the pages for that."""
 
     BY_MEMBER = b"member"
@@ -58,20 +58,20 @@ class File(NamedTuple):
 
 
 @cache
-def files(served: Served) -> Mapping[str, File]:
+def files(served: ServerKind) -> Mapping[str, File]:
     """All files by path; read when the first page is asked for."""
     found = {}
     for path in FILES.iterdir():
         content = path.read_bytes()
         if path.name == "index.html":
-            content = content.replace(SERVED % Served.BY_MEMBER.value, SERVED % served.value)
+            content = content.replace(SERVED % ServerKind.BY_MEMBER.value, SERVED % served.value)
         tag = b'"%s"' % hashlib.sha256(content).hexdigest()[:16].encode()
         found[f"{ROOT}/{path.name}"] = File(TYPES[path.suffix], tag, content)
     found[f"{ROOT}/"] = found[f"{ROOT}/index.html"]
     return found
 
 
-def send_file(request: Request, served: Served) -> None:
+def send_file(request: Request, served: ServerKind) -> None:
     """Answers a GET for a path below the root."""
     file = files(served).get(request.path)
     if file is None:

@@ -2,12 +2,12 @@
 
 from kvorum.cli.commands import main as run
 from kvorum.ctl.commands import ROOT
-from kvorum.runtime.lazy_imports import leave_for_later
+from kvorum.runtime.lazy_imports import defer_unused_imports
 
 
 def main() -> None:
     """Run the process's command line; does not return."""
-    leave_for_later()
+    defer_unused_imports()
     run(ROOT)
 
 

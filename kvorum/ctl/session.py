@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED, Call, Failed, flags_of
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation, flags_of
 from kvorum.cli.go_json import Members, dumps
 from kvorum.cli.terminal import has_colours
 from kvorum.ctl.commands import ALL_FORMATS, GLOBAL
@@ -32,7 +32,7 @@ PING_TIMEOUT_S: Final = 20.0
 """Go's library pings no more often, and waits so long if it is told nothing."""
 
 
-class LoginRefused(Failed):
+class LoginRefused(CommandFailed):
     """The server knows no such user with this password: nothing else will be answered."""
 
     def __init__(self, text: str) -> None:
@@ -42,7 +42,7 @@ class LoginRefused(Failed):
 class Session:
     """One command under way. The cluster is asked for nothing before `client` is used."""
 
-    def __init__(self, call: Call, *, patient: bool = False) -> None:
+    def __init__(self, call: Invocation, *, patient: bool = False) -> None:
         """`patient`: the command takes as long as it takes, unless --command-timeout says otherwise."""
         self.given = call.given
         self.command = call.command
@@ -61,9 +61,9 @@ class Session:
     def check_format(self) -> None:
         """Refuse a format before anything is done."""
         if self.format not in ALL_FORMATS:
-            raise Failed("unsupported output format", EXIT_BAD_FORMAT)
+            raise CommandFailed("unsupported output format", EXIT_BAD_FORMAT)
         if self.command.formats and self.format not in self.command.formats:
-            raise Failed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
+            raise CommandFailed(f"{self.format} not supported as output format", EXIT_BAD_FORMAT)
 
     @cached_property
     def connected(self) -> Client:
@@ -148,7 +148,7 @@ class Session:
                 return found
         found = tuple(one.strip() for one in given["endpoints"] if one.strip())
         if not found:
-            raise Failed("etcdclient: no available endpoints", EXIT_NO_LOGIN)
+            raise CommandFailed("etcdclient: no available endpoints", EXIT_NO_LOGIN)
         return found
 
     def ask(self, request: Message, code: int = EXIT_FAILED, endpoint: str | None = None) -> Any:
@@ -160,7 +160,7 @@ class Session:
         size, most = len(request.SerializeToString()), self.given["max-request-bytes"] or REQUEST_BYTES
         if size > most:
             text = f"trying to send message larger than max ({size} vs. {most})"
-            raise Failed(_grpc_error("ResourceExhausted", text))
+            raise CommandFailed(_grpc_error("ResourceExhausted", text))
         client = self.client
         try:
             return client.call(method_of(request), request, endpoint=endpoint)
@@ -242,7 +242,7 @@ def connect(kind: type[C], given: dict[str, Any]) -> C:
     try:
         return kind(**given)
     except (ValueError, OSError) as error:
-        raise Failed(str(error), EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
 
 
 def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
@@ -253,7 +253,7 @@ def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
     try:
         records = client_services(domain, suffix, srv_records)
     except ResolveFailed as error:
-        raise Failed(str(error)) from None
+        raise CommandFailed(str(error)) from None
     urls = [f"{scheme}://{record.target.removesuffix('.')}:{record.port}" for scheme, record in records]
     if not insecure:
         for url in urls:
@@ -263,7 +263,7 @@ def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
     return tuple(urls)
 
 
-def failed(error: EtcdError, code: int = EXIT_FAILED) -> Failed:
+def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
     """What a request ended with, in etcdctl's words."""
     from kvorum import LoginFailed, Unavailable
     from kvorum.errors import CODE_NAMES, Code
@@ -271,11 +271,13 @@ def failed(error: EtcdError, code: int = EXIT_FAILED) -> Failed:
     if isinstance(error, LoginFailed):
         return LoginRefused(error.message)
     if error.code == Code.DEADLINE_EXCEEDED or (isinstance(error, Unavailable) and not error.endpoint):
-        return Failed(TIME_OUT, code, f"{error.message}. Is the cluster running, and are --endpoints right?")
+        return CommandFailed(TIME_OUT, code, f"{error.message}. Is the cluster running, and are --endpoints right?")
     text = error.message
     if not text.startswith("etcdserver: ") and not isinstance(error, Unavailable):  # which says what is in the way
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
-    return Failed(text, code, "The write may have been applied: read before you repeat it." * error.maybe_applied)
+    return CommandFailed(
+        text, code, "The write may have been applied: read before you repeat it." * error.maybe_applied
+    )
 
 
 def _grpc_error(code: str, text: str) -> str:

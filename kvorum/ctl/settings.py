@@ -6,8 +6,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Failed
-from kvorum.cli.flags import STRING, Flag, Given
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.cli.flags import STRING, Flag, ParsedFlags
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
 """Of variables, ours first."""
@@ -26,7 +26,7 @@ def variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
     return prefix + flag.name.upper().replace("-", "_")
 
 
-def apply_environment(given: Given, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
+def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
     """Take from variables what the command line does not say; gives warnings.
 
     A flag beats our variable. Beside one of etcdctl's it is refused, as there: that a script has both is a mistake.
@@ -39,7 +39,7 @@ def apply_environment(given: Given, flags: Sequence[Flag], environment: Mapping[
         known |= {ours, theirs}
         if flag.name in from_command_line:
             if environment.get(theirs):
-                raise Failed(f"both --{flag.name} and the variable {theirs} are given: leave one of them out")
+                raise CommandFailed(f"both --{flag.name} and the variable {theirs} are given: leave one of them out")
             continue
         value = environment.get(ours) or environment.get(theirs)
         if value:
@@ -68,21 +68,21 @@ class Tls(NamedTuple):
     verify: bool
 
 
-def tls_of(given: Given) -> Tls | None:
+def tls_of(given: ParsedFlags) -> Tls | None:
     """The certificates to use; None to speak without, but where an endpoint's URL says https."""
     for name in ("cert", "key", "cacert"):
         if name in given.changed and not given[name]:
-            raise Failed(f"empty string is passed to --{name} option", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed(f"empty string is passed to --{name} option", EXIT_BAD_ARGUMENTS)
     if bool(given["cert"]) != bool(given["key"]):
         texts = f"key: {given['key']}, cert: {given['cert']}"
-        raise Failed(f"--cert and --key must both be present or both absent: {texts}", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"--cert and --key must both be present or both absent: {texts}", EXIT_BAD_ARGUMENTS)
     asked = given["cert"] or given["cacert"] or not given["insecure-transport"] or given["insecure-skip-tls-verify"]
     if not asked:
         return None
     return Tls(given["cacert"], given["cert"], given["key"], not given["insecure-skip-tls-verify"])
 
 
-def user_of(given: Given) -> User | None:
+def user_of(given: ParsedFlags) -> User | None:
     """Who logs in; asks for a password that is missing."""
     return None if given["auth-jwt-token"] else user_from(given["user"], given["password"], "Password: ")
 
@@ -101,7 +101,7 @@ def user_from(text: str, password: str, prompt: str) -> User | None:
     return User(name, password) if password else None
 
 
-def say_settings(given: Given, flags: tuple[Flag, ...]) -> None:
+def say_settings(given: ParsedFlags, flags: tuple[Flag, ...]) -> None:
     """For --debug: what holds, without secrets."""
     for flag in sorted(flags):
         value = given[flag.name]

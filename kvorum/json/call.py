@@ -12,7 +12,7 @@ from kvorum.json import messages as json_messages
 from kvorum.json.messages import JsonError
 from kvorum.json.objects import JsonObjects
 from kvorum.json.routes import JsonRoute
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.timers import CallLater
 from kvorum.wire import grpc
 from kvorum.wire.exchange import JSON, Fields, Request
@@ -65,16 +65,16 @@ class Traffic:
         self.sent_bytes = 0
 
 
-ASIDE_BYTES: Final = 64 * 1024
+THREAD_BYTES: Final = 64 * 1024
 """Replies above this size become JSON in the side thread: 64 KiB of small keys take 1.3 ms, 10,000 keys 30 ms. What
 the thread cannot yield, since it is one call of a library, takes 1 ms of these 30."""
 
 
-class Terms(NamedTuple):
+class CallSettings(NamedTuple):
     """What every call is bound to. `message_bytes` bounds one request message, as it does on gRPC (P4)."""
 
     call_later: CallLater
-    run_aside: RunAside
+    run_in_thread: RunInThread
     message_bytes: int
     traffic: Traffic
 

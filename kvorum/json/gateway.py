@@ -13,10 +13,10 @@ from typing import Final
 from kvorum.errors import Code
 from kvorum.json import messages as json_messages
 from kvorum.json.call import (
-    ASIDE_BYTES,
     REPLY_HEADERS,
+    THREAD_BYTES,
+    CallSettings,
     JsonHead,
-    Terms,
     Traffic,
     metadata_of,
     refuse,
@@ -27,7 +27,7 @@ from kvorum.json.messages import JsonError
 from kvorum.json.objects import JsonObjects
 from kvorum.json.routes import ROUTES, JsonRoute
 from kvorum.json.stream import BodyStream
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.timers import CallLater, Timer
 from kvorum.wire import grpc
 from kvorum.wire.exchange import Exchange, Request
@@ -52,7 +52,7 @@ class JsonGateway:
         unary: Mapping[str, UnaryHandler],
         streams: Mapping[str, StreamOpen],
         call_later: CallLater,
-        run_aside: RunAside,
+        run_in_thread: RunInThread,
         message_bytes: int,
         names_are_users: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -62,7 +62,7 @@ class JsonGateway:
         """The calls that are served, by gRPC path, with their counts."""
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
-        self._terms = Terms(call_later, run_aside, message_bytes, self.traffic)
+        self._terms = CallSettings(call_later, run_in_thread, message_bytes, self.traffic)
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""
@@ -150,7 +150,9 @@ class JsonCall:
         "peer",
     )
 
-    def __init__(self, terms: Terms, request: Request, route: JsonRoute, head: JsonHead, served: UnaryRoute) -> None:
+    def __init__(
+        self, terms: CallSettings, request: Request, route: JsonRoute, head: JsonHead, served: UnaryRoute
+    ) -> None:
         self._terms = terms
         self._request = request
         self._route = route
@@ -206,9 +208,9 @@ class JsonCall:
         self._end()
         self._served.ok += 1
         self._terms.traffic.sent_bytes += len(message)
-        if len(message) > ASIDE_BYTES:
+        if len(message) > THREAD_BYTES:
             from_string = self._route.reply.FromString
-            self._terms.run_aside(lambda: json_messages.encode(from_string(message)), self._respond)
+            self._terms.run_in_thread(lambda: json_messages.encode(from_string(message)), self._respond)
         else:
             self._respond(json_messages.encode(self._route.reply.FromString(message)))
 

@@ -8,10 +8,10 @@ from typing import Final
 from kvorum.errors import Code
 from kvorum.json import messages as json_messages
 from kvorum.json.call import (
-    ASIDE_BYTES,
     REPLY_HEADERS,
+    THREAD_BYTES,
+    CallSettings,
     JsonHead,
-    Terms,
     error_body,
     refuse,
     request_message,
@@ -38,7 +38,9 @@ class BodyStream:
     are large become JSON in the side thread, and what is sent after them waits for them.
     """
 
-    def __init__(self, terms: Terms, request: Request, route: JsonRoute, head: JsonHead, served: StreamRoute) -> None:
+    def __init__(
+        self, terms: CallSettings, request: Request, route: JsonRoute, head: JsonHead, served: StreamRoute
+    ) -> None:
         self.head = head
         self._terms = terms
         self._request = request
@@ -232,7 +234,7 @@ class BodyStream:
         size = sum([len(message) for message in messages])
         self._served.sent += len(messages)
         self._terms.traffic.sent_bytes += size
-        if not self._waiting and size <= ASIDE_BYTES:
+        if not self._waiting and size <= THREAD_BYTES:
             self._put(self._lines(messages))
         elif self._waiting_bytes > QUEUE_BYTES:
             self._fail(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", CancelReason.OVERFLOW)
@@ -244,7 +246,7 @@ class BodyStream:
 
     def _convert(self) -> None:
         messages = self._waiting[0]
-        self._terms.run_aside(lambda: self._lines(messages), self._on_lines)
+        self._terms.run_in_thread(lambda: self._lines(messages), self._on_lines)
 
     def _on_lines(self, lines: bytes) -> None:
         """The first that wait are JSON."""

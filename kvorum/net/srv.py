@@ -17,7 +17,7 @@ NAME_MAX_BYTES = 255
 """Of labels and their lengths (RFC 1035, section 2.3.4)."""
 
 
-class Service(NamedTuple):
+class SrvRecord(NamedTuple):
     """One SRV record (RFC 2782): the lowest priority is to be used, by weight among equals."""
 
     target: str
@@ -26,17 +26,17 @@ class Service(NamedTuple):
     weight: int
 
 
-Services = Callable[[str], Sequence[Service]]
+Services = Callable[[str], Sequence[SrvRecord]]
 """All records of a name; raises ResolveFailed."""
 
 
-def client_services(domain: str, suffix: str, services: Services) -> list[tuple[str, Service]]:
+def client_services(domain: str, suffix: str, services: Services) -> list[tuple[str, SrvRecord]]:
     """(scheme, record) of what serves clients at a domain: first the records of `_etcd-client-ssl._tcp`, which speak
     TLS, then those of `_etcd-client._tcp`. `suffix` is what --discovery-srv-name appends to both names. Raises
     ResolveFailed if the domain has neither.
     """
     ending = f"-{suffix}" if suffix else ""
-    found: list[tuple[str, Service]] = []
+    found: list[tuple[str, SrvRecord]] = []
     failures: list[str] = []
     for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client")):
         try:
@@ -51,7 +51,7 @@ def client_services(domain: str, suffix: str, services: Services) -> list[tuple[
     return found
 
 
-def srv_records(name: str, resolver: Resolver | None = None) -> list[Service]:
+def srv_records(name: str, resolver: Resolver | None = None) -> list[SrvRecord]:
     """All records of a name, the most preferred first. Raises ResolveFailed.
 
     A name that does not end in a dot may be one below a domain of the resolver's search list: in Kubernetes
@@ -73,7 +73,9 @@ def srv_records(name: str, resolver: Resolver | None = None) -> list[Service]:
         else:
             records = [record for record in answer if isinstance(record, SRV)]
             records.sort(key=lambda record: (record.priority, -record.weight, record.target.to_text(), record.port))
-            return [Service(record.target.to_text(), record.port, record.priority, record.weight) for record in records]
+            return [
+                SrvRecord(record.target.to_text(), record.port, record.priority, record.weight) for record in records
+            ]
     raise ResolveFailed(f"lookup {name}: {reason}")
 
 

@@ -38,7 +38,7 @@ def fds_in_use() -> int:
     return lowest
 
 
-class FdWatch:
+class FdMonitor:
     """Warns when most descriptors are in use: without one a connection is reset before anybody could say why."""
 
     def __init__(self, log: Logger, in_use: Callable[[], int] = fds_in_use) -> None:

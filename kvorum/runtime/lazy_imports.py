@@ -22,7 +22,7 @@ UNUSED: Final = (
 _loading: Final = threading.RLock()
 
 
-class Later(ModuleType):
+class LazyModule(ModuleType):
     """Stands in for a module until something of it is used."""
 
     def __getattr__(self, name: str) -> Any:
@@ -34,7 +34,7 @@ class Later(ModuleType):
             return getattr(import_module(self.__name__), name)
 
 
-def leave_for_later() -> None:
+def defer_unused_imports() -> None:
     """To be called before anything imports them."""
     for name in UNUSED:
-        sys.modules.setdefault(name, Later(name))
+        sys.modules.setdefault(name, LazyModule(name))

@@ -18,7 +18,7 @@ _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_NAME: Final = 15
 
 
-class Word(IntEnum):
+class ControlMessage(IntEnum):
     """What a message says; `STOP` is the supervisor's, the others are a child's."""
 
     BEAT = ord(".")
@@ -32,14 +32,14 @@ class Word(IntEnum):
     STOP = ord("s")
 
 
-def encode(word: Word, text: str = "") -> bytes:
+def encode(word: ControlMessage, text: str = "") -> bytes:
     """A message's bytes; a long text is cut."""
     return bytes((word,)) + text.encode("utf-8", "backslashreplace")[:TEXT_MAX_BYTES]
 
 
-def decode(packet: bytes) -> tuple[Word, str]:
+def decode(packet: bytes) -> tuple[ControlMessage, str]:
     """The message of a packet that is not empty."""
-    return Word(packet[0]), packet[1:].decode("utf-8", "replace")
+    return ControlMessage(packet[0]), packet[1:].decode("utf-8", "replace")
 
 
 class Lifeline:
@@ -74,34 +74,34 @@ class Lifeline:
 
     def ready(self) -> None:
         """Say, once, that this process serves."""
-        self._send(Word.READY)
+        self._send(ControlMessage.READY)
 
     @contextmanager
     def long_operation(self, name: str) -> Iterator[None]:
         """Silence is allowed inside; `name` is for the log."""
-        self._send(Word.LONG_BEGIN, name)
+        self._send(ControlMessage.LONG_BEGIN, name)
         try:
             yield
         finally:
-            self._send(Word.LONG_END)
+            self._send(ControlMessage.LONG_END)
 
     def failed(self, text: str) -> None:
         """Say why this process is about to end itself: the member begins a new generation."""
-        self._send(Word.FAILED, text)
+        self._send(ControlMessage.FAILED, text)
 
     def give_up(self, text: str) -> None:
         """Report an error that a new generation would meet again: the member exits."""
-        self._send(Word.FATAL, text)
+        self._send(ControlMessage.FATAL, text)
 
     def finished(self, text: str) -> None:
         """Say that the work is over. The member's is when it was removed from the cluster: all stop in order, exit code
         0. So is that of a process which only had to find something out, and `text` is what it found."""
-        self._send(Word.FINISHED, text)
+        self._send(ControlMessage.FINISHED, text)
 
     def restart(self, text: str) -> None:
         """Ask for a new generation, which is no failure: a snapshot is to be installed. This one is ended soon after;
         until then this process must do nothing that its successor could not know of."""
-        self._send(Word.RESTART, text)
+        self._send(ControlMessage.RESTART, text)
 
     def stop_requested(self) -> bool:
         """Whether the supervisor has said stop, or is gone."""
@@ -112,13 +112,13 @@ class Lifeline:
                 return False
             except ConnectionError:
                 packet = b""
-            self._stop = not packet or packet[0] == Word.STOP
+            self._stop = not packet or packet[0] == ControlMessage.STOP
         return True
 
     def close(self) -> None:
         os.close(self._fd)
 
-    def _send(self, word: Word, text: str = "") -> None:
+    def _send(self, word: ControlMessage, text: str = "") -> None:
         assert len(self._pending) < _PENDING_MAX, "the supervisor has not read for long, and this child says too much"
         self._pending.append(encode(word, text))
         self._flush()

@@ -15,7 +15,7 @@ SWITCH_INTERVAL_S: Final = 0.0002
 every turn of the loop for as long as the thread works."""
 
 
-class RunAside(Protocol):
+class RunInThread(Protocol):
     """Does `work` beside the loop, then calls `done` with its result in a later turn of the loop."""
 
     def __call__(self, work: Callable[[], T], done: Callable[[T], None]) -> None:

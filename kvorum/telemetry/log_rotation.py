@@ -63,7 +63,7 @@ class Backup(NamedTuple):
         return self.name.removesuffix(COMPRESSED)
 
 
-class Cleaning(NamedTuple):
+class CleanupPlan(NamedTuple):
     """Names of the files to delete, and of those to compress."""
 
     delete: list[str]
@@ -114,8 +114,8 @@ class RotatingFile:
                 return False
             own = os.fstat(self._fd)
             try:
-                put_aside = self._is_current(own)
-                if put_aside:
+                rotate = self._is_current(own)
+                if rotate:
                     if not own.st_size or own.st_size + size <= self._rotation.max_size_bytes:
                         return True
                     self._path.rename(self._free_path())
@@ -126,7 +126,7 @@ class RotatingFile:
             self._fd = fd
             with suppress(OSError):
                 os.fchown(fd, own.st_uid, own.st_gid)
-            if put_aside:
+            if rotate:
                 self._clean()
         return False
 
@@ -177,12 +177,12 @@ def backups(name: str, beside: Iterable[str], local_time: bool) -> list[Backup]:
     return sorted(found, reverse=True)
 
 
-def plan(found: Iterable[Backup], rotation: Rotation, now_s: float) -> Cleaning:
+def plan(found: Iterable[Backup], rotation: Rotation, now_s: float) -> CleanupPlan:
     """What is due of the files that were put aside, given with the newest first.
 
     One that lies there compressed and plain, since somebody was interrupted, counts once.
     """
-    cleaning = Cleaning([], [])
+    cleaning = CleanupPlan([], [])
     kept: set[str] = set()
     for backup in found:
         kept.add(backup.plain_name)

@@ -24,7 +24,7 @@ def page_of(registry: CollectorRegistry) -> bytes:
     return _WHOLE.sub(b"", generate_latest(registry))
 
 
-class ReadableProcess(ProcessCollector):
+class TolerantProcessCollector(ProcessCollector):
     """What can be read of a process. Which series a file that cannot be read takes along differs by the library's
     version: callers may count on none of them."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from kvorum.cli.commands import Call
+from kvorum.cli.commands import Invocation
 from kvorum.cli.flags import BadFlag
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Database
@@ -15,7 +15,7 @@ from kvorum.utl.files import patience_s, told
 from kvorum.utl.stopped_member import read_store
 
 
-def defrag(call: Call) -> None:
+def defrag(call: Invocation) -> None:
     """`defrag --data-dir DIR`"""
     data_dir = call.given["data-dir"]
     if not data_dir:

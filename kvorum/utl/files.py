@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from kvorum.cli.commands import Call, Failed, reason
+from kvorum.cli.commands import CommandFailed, Invocation, reason
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.backup.page import Damaged
 from kvorum.node.datadir import DataDirError, failure
@@ -21,7 +21,7 @@ from kvorum.runtime.exit import StartFailed
 _RETRY_S: Final = 0.05
 
 
-def patience_s(call: Call) -> float:
+def patience_s(call: Invocation) -> float:
     """How long to wait for a file that is in use; of --timeout 0 is for ever."""
     nanoseconds: int = call.given["timeout"]
     return nanoseconds / 1e9 or inf
@@ -33,13 +33,13 @@ def told(call: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise Failed(failure(call, Path(error.filename), error) if error.filename else reason(error)) from error
+        raise CommandFailed(failure(call, Path(error.filename), error) if error.filename else reason(error)) from error
     except (StartFailed, DataDirError, Damaged, LogError, ValueError) as error:
-        raise Failed(str(error)) from error
+        raise CommandFailed(str(error)) from error
     except Exception as error:
         if not is_database_error(error):
             raise
-        raise Failed(str(error)) from error
+        raise CommandFailed(str(error)) from error
 
 
 @contextmanager

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.etcd_import import Import
-from kvorum.node.apply.snapshots.etcd_wal_import import LogImport
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
+from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.wal import EtcdLog
@@ -89,19 +89,19 @@ class _Fill:
 
     def __call__(self, database: Database, own_rows: Iterable[Row], cursor: Cursor) -> int:
         count = 0 if self.log is None else self.log.last_index - self.index
-        with Progress("reading the database", self.file.size_bytes) as progress:
+        with ProgressBar("reading the database", self.file.size_bytes) as progress:
             self.file.forget(progress.advance)
-            taken = Import(self.file, database)
+            taken = EtcdImport(self.file, database)
             if self.log is None or count <= 0:
                 return taken.run(0, own_rows, cursor)
             taken.run(0, (), Cursor(self.index))
-        with Progress("executing the log", count) as progress:
-            rest = LogImport(database, self.version)
+        with ProgressBar("executing the log", count) as progress:
+            rest = EtcdWalImport(database, self.version)
             rest.execute(_counted(self.log.entries(self.index), progress))
             return rest.finish(own_rows, cursor)
 
 
-def _counted(entries: Iterable[LogEntry], progress: Progress) -> Iterator[LogEntry]:
+def _counted(entries: Iterable[LogEntry], progress: ProgressBar) -> Iterator[LogEntry]:
     for entry in entries:
         progress.advance(1)
         yield entry

@@ -16,7 +16,7 @@ from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import MemberIdentity, founding_bytes, write_identity
+from kvorum.node.identity import MemberIdentity, bootstrap_bytes, write_identity
 from kvorum.node.membership import Membership, Row
 from kvorum.node.raft.core.change import encode_conf_state
 from kvorum.node.raft.core.messages import HardState
@@ -95,7 +95,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
 
 def _fill(member: NewMember, identity: MemberIdentity, fill: Fill) -> int:
     membership = Membership()
-    members = membership.found(founding_bytes(identity))
+    members = membership.found(bootstrap_bytes(identity))
     db_path = f"{member.data_dir}/member/db"
     database = Database(db_path)
     try:

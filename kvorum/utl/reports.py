@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.cli import go_json
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
 from kvorum.cli.flags import BadFlag
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.tables import size, table
 from kvorum.node.backup.hashing import NoSuchRevision, hash_kv
 from kvorum.node.backup.page import Damaged
@@ -20,21 +20,21 @@ from kvorum.node.backup.summary import summarize
 from kvorum.utl.files import locked, patience_s, told
 
 
-def status(call: Call) -> None:
+def status(call: Invocation) -> None:
     """`snapshot status FILE`"""
     path = _only_file(call)
     with told("stat"), locked(path, patience_s(call)) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
         if not size_bytes:
-            raise Failed(f"{path}: the file is empty")
-        with Progress("reading", size_bytes) as progress:
+            raise CommandFailed(f"{path}: the file is empty")
+        with ProgressBar("reading", size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             try:
                 found = summarize(file)
             except Damaged as error:
                 faults = str(error).splitlines()
                 heading = f"snapshot file integrity check failed. {len(faults)} errors found."
-                raise Failed("\n".join([heading, *faults])) from None
+                raise CommandFailed("\n".join([heading, *faults])) from None
     _write(
         call,
         {
@@ -55,7 +55,7 @@ def status(call: Call) -> None:
     )
 
 
-def hashkv(call: Call) -> None:
+def hashkv(call: Invocation) -> None:
     """`hashkv FILE`. The file stays as it is."""
     count = len(call.given.arguments)
     if count != 1:  # not as the commands of `snapshot` say it, and with the usage
@@ -64,12 +64,12 @@ def hashkv(call: Call) -> None:
     with (
         told("stat"),
         locked(path, patience_s(call)) as descriptor,
-        Progress("reading", 2 * os.fstat(descriptor).st_size) as progress,
+        ProgressBar("reading", 2 * os.fstat(descriptor).st_size) as progress,
     ):
         try:
             found = hash_kv(BackupDatabase(descriptor, progress.advance), call.given["rev"])
         except NoSuchRevision as error:
-            raise Failed(str(error)) from None
+            raise CommandFailed(str(error)) from None
     _write(
         call,
         {"hash": found.hash, "hashRevision": found.revision, "compactRevision": found.compacted_revision},
@@ -78,15 +78,15 @@ def hashkv(call: Call) -> None:
     )
 
 
-def _only_file(call: Call) -> Path:
+def _only_file(call: Invocation) -> Path:
     if call.given["write-out"] not in call.command.formats:
-        raise Failed("unsupported output format", EXIT_BAD_FORMAT)
+        raise CommandFailed("unsupported output format", EXIT_BAD_FORMAT)
     if len(call.given.arguments) != 1:
-        raise Failed(f"{call.name.partition(' ')[2]} requires exactly one argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"{call.name.partition(' ')[2]} requires exactly one argument", EXIT_BAD_ARGUMENTS)
     return Path(call.given.arguments[0])
 
 
-def _write(call: Call, members: Mapping[str, Any], names: tuple[str, ...], cells: Mapping[str, str]) -> None:
+def _write(call: Invocation, members: Mapping[str, Any], names: tuple[str, ...], cells: Mapping[str, str]) -> None:
     """Figures in the format that was asked for: as JSON, under names for `fields`, or as people read them."""
     form = call.given["write-out"]
     if form == "json":

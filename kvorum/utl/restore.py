@@ -5,38 +5,38 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
-from kvorum.node.apply.snapshots.etcd_import import Import
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir
 
 
-class How(NamedTuple):
+class RestoreOptions(NamedTuple):
     """`bump_revision`: 0 keeps the snapshot's revision; more moves it on and compacts what lies before."""
 
     skip_hash_check: bool = False
     bump_revision: int = 0
 
 
-def restore(path: str, member: NewMember, how: How, resolve: Resolve, log: Logger) -> None:
+def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve, log: Logger) -> None:
     """Makes the data directory, or leaves nothing. Raises StartFailed, DataDirError, Damaged and OSError."""
     identity = member.found(resolve)
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         size_bytes = os.fstat(descriptor).st_size
         if not how.skip_hash_check:
-            with Progress("checking", size_bytes) as progress:
+            with ProgressBar("checking", size_bytes) as progress:
                 checksum.check(descriptor, progress.advance)
         log.info("restoring snapshot", path=path, wal_dir=member.wal_path, data_dir=member.data_dir)
-        with Progress("restoring", size_bytes) as progress:
+        with ProgressBar("restoring", size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             revision = make_data_dir(
                 member,
                 identity,
-                lambda database, members, cursor: Import(file, database).run(how.bump_revision, members, cursor),
+                lambda database, members, cursor: EtcdImport(file, database).run(how.bump_revision, members, cursor),
                 log,
             )
     finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.flags import BadFlag
 from kvorum.net.resolver import Resolver
 from kvorum.node.initial_cluster import read_initial_cluster
@@ -17,42 +17,42 @@ from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 
 
-def restore(call: Call) -> None:
+def restore(call: Invocation) -> None:
     """`snapshot restore FILE`"""
     given = call.given
     if len(given.arguments) != 1:
-        raise Failed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
     if (given["bump-revision"] > 0) != given["mark-compacted"]:
-        raise Failed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
     log = _log()
     if given["initial-memory-map-size"]:
         log.warn("--initial-memory-map-size has no effect: kvorum maps no database into memory")
     path = Path(given.arguments[0])
     with told("open"):
         if given["from-wal-dir"] and not (path / "member").is_dir():
-            raise Failed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
         if path.is_dir():
             source = Source(path, given["from-wal-dir"], patience_s(call))
             restore_store(source, _member(call), given["bump-revision"], Resolver(log), log)
         else:
-            how = restoring.How(given["skip-hash-check"], given["bump-revision"])
+            how = restoring.RestoreOptions(given["skip-hash-check"], given["bump-revision"])
             restoring.restore(given.arguments[0], _member(call), how, Resolver(log), log)
 
 
-def migrate(call: Call) -> None:
+def migrate(call: Invocation) -> None:
     """`migrate --from DIR`"""
     given = call.given
     if not given["from"]:
         raise BadFlag('required flag(s) "from" not set')
     if given.arguments:
-        raise Failed("migrate takes no arguments, but flags alone", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("migrate takes no arguments, but flags alone", EXIT_BAD_ARGUMENTS)
     log = _log()
     source = migrating.Source(given["from"], given["from-wal-dir"], given["without-log"], patience_s(call))
     with told("open"):
         migrating.migrate(source, _member(call), Resolver(log), log)
 
 
-def _member(call: Call) -> NewMember:
+def _member(call: Invocation) -> NewMember:
     given = call.given
     return NewMember(
         name=given["name"],

@@ -9,12 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import buckets
-from kvorum.node.apply.snapshots.etcd_import import Import
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import read_identity
@@ -60,8 +60,8 @@ def restore_store(source: Source, member: NewMember, bump_revision: int, resolve
             )
 
         def fill(database: Database, members: Iterable[Row], cursor: Cursor) -> int:
-            with _caught_up(store, entries, member) as complete, Progress("restoring", 0) as progress:
-                return Import(_StoreBuckets(complete, progress), database).run(bump_revision, members, cursor)
+            with _caught_up(store, entries, member) as complete, ProgressBar("restoring", 0) as progress:
+                return EtcdImport(_StoreBuckets(complete, progress), database).run(bump_revision, members, cursor)
 
         log.info("restoring snapshot", path=str(db_path), wal_dir=member.wal_path, data_dir=member.data_dir)
         revision = make_data_dir(member, identity, fill, log)
@@ -91,7 +91,7 @@ def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iter
         with closing(Database(path)) as copy:
             rows = store.committed(b"", ROWS_END)
             while batch := list(islice(rows, _COPY_ROWS)):
-                copy.write_apart(batch)
+                copy.write_in_subprocess(batch)
         with closing(Database(path)) as copy:  # reopened to load the copied cursor
             machine = OfflineStore(copy).machine()
             for term, index, type_, data in entries:
@@ -102,7 +102,7 @@ def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iter
 class _StoreBuckets:
     """`Buckets` of a store: the rows that a snapshot of it would hold."""
 
-    def __init__(self, store: Database, progress: Progress) -> None:
+    def __init__(self, store: Database, progress: ProgressBar) -> None:
         self._buckets = dict(buckets(store))
         self._progress = progress
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor
 from kvorum.node.apply.mvcc.errors import REMEDY
@@ -20,10 +20,10 @@ from kvorum.utl.files import patience_s, told
 from kvorum.utl.stopped_member import read_store, stopped
 
 
-def verify(call: Call) -> None:
+def verify(call: Invocation) -> None:
     """`verify DATA_DIR`"""
     if len(call.given.arguments) != 1:
-        raise Failed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
     data_dir = call.given.arguments[0]
     with told("open"), stopped(Path(data_dir, "member"), patience_s(call)):
         datadir.reject_etcd(data_dir)
@@ -36,14 +36,14 @@ def verify(call: Call) -> None:
     message = f"{data_dir} is damaged: {REMEDY}"
     if passed[-1] and not all(passed):
         message += f". If no other member has the data, try `kvorumutl snapshot restore {data_dir}`"
-    raise Failed(message)
+    raise CommandFailed(message)
 
 
 def _report(name: str, check: Callable[[], str]) -> bool:
     try:
         with told("read"):
             summary = check()
-    except (Failed, data_check.LogMismatch) as error:
+    except (CommandFailed, data_check.LogMismatch) as error:
         print(f"{name}: FAILED: {error}", flush=True)
         return False
     print(f"{name}: ok ({summary})", flush=True)
@@ -77,7 +77,7 @@ class _Checks:
     def store(self) -> str:
         self._db_path = data_check.pending_snapshot(f"{self._data_dir}/member/snap", self._replay) or self._db_path
         keys = 0
-        with read_store(Path(self._db_path)) as database, Progress("verifying", database.size_bytes) as progress:
+        with read_store(Path(self._db_path)) as database, ProgressBar("verifying", database.size_bytes) as progress:
             for row, value in database.committed(b"", ROWS_END):
                 keys += row.startswith(CURRENT)
                 progress.advance(len(row) + len(value))

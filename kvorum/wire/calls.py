@@ -47,7 +47,7 @@ UnaryDone = Callable[[int, str, bytes], None]
 
 PIECEWISE_BYTES: Final = 2 << 20
 """A `UnaryDone` may have a method `receive_pieces(size_bytes)`, which is called when a larger reply begins. It returns
-the consumer for a `grpc.PieceReader`."""
+the consumer for a `grpc.ChunkReader`."""
 
 
 class ClientCall(Stream):
@@ -126,7 +126,7 @@ class UnaryClientCall(ClientCall):
         if receive_pieces is not None and len(start) >= grpc.PREFIX_SIZE:
             compressed, size_bytes = grpc.unpack_prefix(start)
             if not compressed and PIECEWISE_BYTES < size_bytes <= limit_bytes:
-                return grpc.PieceReader(size_bytes, receive_pieces(size_bytes))
+                return grpc.ChunkReader(size_bytes, receive_pieces(size_bytes))
         return super().new_reader(start, limit_bytes)
 
     def restart(self) -> None:

@@ -8,12 +8,12 @@ from typing import Any, Final
 from kvorum.errors import Code
 from kvorum.wire import frames, grpc, hpack
 from kvorum.wire.calls import ClientCall, ClientStream, Fields
-from kvorum.wire.connection import Connection, ConnectionFault
+from kvorum.wire.connection import Connection, ProtocolViolation
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT as DEADLINE_TEXT
 from kvorum.wire.limits import ClientLimits
 from kvorum.wire.reply_head import ReplyHead, code_of_http, code_of_reset, parse_reply
-from kvorum.wire.reply_template import ReplyForm, form_of
+from kvorum.wire.reply_template import ReplyTemplate, form_of
 
 _ALIVE_PING: Final = b"kv-alive"
 _CACHED_BLOCKS: Final = 256
@@ -84,7 +84,7 @@ class ClientConnection(Connection):
         self._unprocessed: Callable[[ClientCall], bool] | None = unprocessed
         self.ended: list[Any] | None = None
         """While something is received: the calls that have ended and whose tasks go on right after."""
-        self._reply_form: ReplyForm | None = None
+        self._reply_form: ReplyTemplate | None = None
         largest = min(limits.stream_window_bytes, frames.DEFAULT_FRAME_SIZE) - grpc.PREFIX_SIZE
         self._largest_whole = min(limits.message_bytes, largest)
         """The message of a reply that has come in one DATA frame has at most so many bytes."""
@@ -195,7 +195,7 @@ class ClientConnection(Connection):
             if self.last_received > self._pinged_at:
                 self._pinged_at = None
             elif now - self._pinged_at > self.client_limits.keepalive_timeout_s:
-                self._fail(ConnectionFault(ErrorCode.NO_ERROR, "keepalive ping not answered"))
+                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping not answered"))
         elif now - self.last_received > self._keepalive_interval_s and (
             self.streams or self.client_limits.keepalive_without_streams
         ):
@@ -316,7 +316,7 @@ class ClientConnection(Connection):
             self._end(call, head)
         elif call is None:
             if self._is_idle(stream_id):
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on an idle stream")
+                raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an idle stream")
             self._charge(1)
         elif call.remote_closed:
             self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
@@ -488,7 +488,7 @@ class ClientConnection(Connection):
             before = call.reader.held_bytes
             try:
                 message = call.reader.next()
-            except grpc.MessageFault as fault:
+            except grpc.MessageError as fault:
                 self.abandon(call, fault.code, fault.text)
                 return
             if message is None:

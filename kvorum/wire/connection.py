@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire import frames, hpack
-from kvorum.wire.flood_control import Charged, ConnectionFault
+from kvorum.wire.flood_control import FloodControl, ProtocolViolation
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ConnectionLimits
 
-__all__ = ["Connection", "ConnectionFault"]
+__all__ = ["Connection", "ProtocolViolation"]
 
 _VARIED_HEADS: Final = 16
 """Blocks with a grpc-timeout that are remembered: calls that begin together often have the same."""
@@ -22,7 +22,7 @@ _VARIED_HEADS: Final = 16
 _RESET_MEMORY: Final = 1024  # ids of streams we reset, whose late frames are no fault of the peer's
 
 
-class Connection(Charged):
+class Connection(FloodControl):
     """One end of an HTTP/2 connection. Subclasses are the gRPC server's and the client's side."""
 
     __slots__ = (
@@ -51,7 +51,7 @@ class Connection(Charged):
         self.last_received = now
         self.closed = False
         """Nothing more is received; what is in the output is still to be written, then the transport closed."""
-        self.fault: ConnectionFault | None = None
+        self.fault: ProtocolViolation | None = None
         self.goaway_sent: int | None = None
         """Last stream id of the last GOAWAY we sent."""
         self.peer_max_streams = frames.UNLIMITED_STREAMS
@@ -142,11 +142,11 @@ class Connection(Charged):
             if self._preface:
                 if size < len(self._preface):
                     if data != self._preface[:size]:
-                        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad preface")
+                        raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
                     self._rest = data
                     return
                 if not data.startswith(self._preface):
-                    raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad preface")
+                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad preface")
                 pos = len(self._preface)
                 self._preface = b""
             while size - pos >= 9:
@@ -156,7 +156,7 @@ class Connection(Charged):
                 start = pos + 9
                 end = start + length
                 if length > 16384:
-                    raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
+                    raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
                 if end > size:
                     break
                 stream_id &= 0x7FFFFFFF
@@ -192,7 +192,7 @@ class Connection(Charged):
                         return
                     continue
                 if not self._settings_seen and (kind != frames.SETTINGS or flags & frames.ACK):
-                    raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
+                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "first frame is not SETTINGS")
                 if kind == frames.DATA:
                     self._on_data_frame(flags, stream_id, data, start, end)
                 elif kind == frames.HEADERS:
@@ -208,7 +208,7 @@ class Connection(Charged):
                 pos = end
                 if self.closed:
                     return
-        except ConnectionFault as fault:
+        except ProtocolViolation as fault:
             self._fail(fault)
             return
         if pos < size:
@@ -227,7 +227,7 @@ class Connection(Charged):
 
     # For the subclass.
 
-    def _fail(self, fault: ConnectionFault) -> None:
+    def _fail(self, fault: ProtocolViolation) -> None:
         """End the connection with GOAWAY."""
         if self.closed:
             return
@@ -278,7 +278,7 @@ class Connection(Charged):
         try:
             key = decoder.decode(block)
         except hpack.HpackError as error:
-            raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, str(error)) from None
+            raise ProtocolViolation(ErrorCode.COMPRESSION_ERROR, str(error)) from None
         cache = self._block_cache
         if decoder.changed and cache:
             cache.clear()
@@ -327,10 +327,10 @@ class Connection(Charged):
         if not flags & frames.PADDED:
             return start, end
         if start == end:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "padded frame without pad length")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "padded frame without pad length")
         padding = data[start]
         if start + 1 + padding > end:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
         return start + 1, end - padding
 
     # Frames, off the fast lane.
@@ -339,9 +339,9 @@ class Connection(Charged):
         length = end - start
         self._recv_window -= length
         if self._recv_window < 0:
-            raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
+            raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window exceeded")
         if self._is_idle(stream_id):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "DATA on an idle stream")
         start, end = self._unpad(flags, data, start, end)
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -375,23 +375,23 @@ class Connection(Charged):
         if flags & frames.WITH_PRIORITY:
             start += 5
             if start > block_end:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short for its priority")
+                raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short for its priority")
             if int.from_bytes(data[start - 5 : start - 1], "big") & 0x7FFFFFFF == stream_id:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
+                raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "stream depends on itself")
         pieces = [data[start:block_end]]
         total = block_end - start
         done = flags & frames.END_HEADERS
         while not done:
             if len(pieces) > self.limits.continuation_frames or total > self.limits.header_list_bytes:
-                raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
+                raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
             if size - end < 9:
                 return 0
             length, more_flags, more_id = frames.unpack_head(data, end)
             if length & 0xFF != frames.CONTINUATION or more_id & 0x7FFFFFFF != stream_id:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "header block interrupted")
+                raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "header block interrupted")
             length >>= 8
             if length > frames.DEFAULT_FRAME_SIZE:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
+                raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
             start = end + 9
             end = start + length
             if end > size:
@@ -400,7 +400,7 @@ class Connection(Charged):
             total += length
             done = more_flags & frames.END_HEADERS
         if total > self.limits.header_list_bytes:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
+            raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "header block too large")
         block = b"".join(pieces)
         head = self._block_cache.get(block)
         if head is None:
@@ -410,18 +410,18 @@ class Connection(Charged):
 
     def _on_priority_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if not stream_id:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
         self._charge(1)
         if end - start != 5:
             if self._is_idle(stream_id):
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+                raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
             self._reset_for_fault(stream_id, ErrorCode.FRAME_SIZE_ERROR)
 
     def _on_rst_stream_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if end - start != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
         if self._is_idle(stream_id):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "RST_STREAM on an idle stream")
         stream = self.streams.get(stream_id)
         if stream is None:
             self._charge(1)
@@ -433,14 +433,14 @@ class Connection(Charged):
 
     def _on_settings_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "SETTINGS on a stream")
         self._charge(1)
         if flags & frames.ACK:
             if start != end:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
+                raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
             return
         if (end - start) % 6:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
         self._settings_seen = True
         self._charge((end - start) // 48)
         window = self.peer_initial_window
@@ -451,16 +451,16 @@ class Connection(Charged):
                 self.encoder.set_table_size(value)
             elif name == frames.ENABLE_PUSH:
                 if value > 1 or (value and self.is_client):
-                    raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad ENABLE_PUSH")
+                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad ENABLE_PUSH")
             elif name == frames.MAX_CONCURRENT_STREAMS:
                 self.peer_max_streams = value
             elif name == frames.INITIAL_WINDOW_SIZE:
                 if value > frames.MAX_WINDOW:
-                    raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
+                    raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "INITIAL_WINDOW_SIZE too large")
                 window = value
             elif name == frames.MAX_FRAME_SIZE:
                 if not frames.DEFAULT_FRAME_SIZE <= value <= frames.LARGEST_FRAME_SIZE:
-                    raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "bad MAX_FRAME_SIZE")
+                    raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "bad MAX_FRAME_SIZE")
                 self.peer_max_frame = value
         # Section 6.9.2: the change applies to every open stream, and may make a window negative.
         # The acknowledgement goes first: until the peer has it, it may hold us to the old window.
@@ -471,17 +471,17 @@ class Connection(Charged):
             self._charge(len(self.streams) // 64)
             for stream in list(self.streams.values()):
                 if not stream.local_closed and not self._grant_stream(stream, change):
-                    raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "stream window overflows")
+                    raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "stream window overflows")
         self._on_settings()
 
     def _on_push_promise_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
-        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE refused")
+        raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PUSH_PROMISE refused")
 
     def _on_ping_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "PING on a stream")
         if end - start != 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
         self._charge(1)
         if flags & frames.ACK:
             self._on_pong(data[start:end])
@@ -490,9 +490,9 @@ class Connection(Charged):
 
     def _on_goaway_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if stream_id:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "GOAWAY on a stream")
         if end - start < 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
         self._charge(1)
         last_id = int.from_bytes(data[start : start + 4], "big") & 0x7FFFFFFF
         code = int.from_bytes(data[start + 4 : start + 8], "big")
@@ -500,17 +500,17 @@ class Connection(Charged):
 
     def _on_window_update_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         if end - start != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+            raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
         self._charge(1)
         increment = int.from_bytes(data[start:end], "big") & 0x7FFFFFFF
         if not stream_id:
             if not increment:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+                raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
             if not self._grant_connection(increment):
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
+                raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
             return
         if self._is_idle(stream_id):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE on an idle stream")
         stream = self.streams.get(stream_id)
         if stream is None:
             return
@@ -520,7 +520,7 @@ class Connection(Charged):
             self._reset_for_fault(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
 
     def _on_continuation_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
-        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+        raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
 
 
 def _no_wake(connection: object) -> None:

@@ -12,7 +12,7 @@ _WORK_PER_WRITE: Final = 8  # likewise a message sent: grpcio answers each with 
 _WORK_BYTES: Final = 512  # DATA sent that pays for a control frame
 
 
-class ConnectionFault(Exception):
+class ProtocolViolation(Exception):
     """The peer broke the protocol or a limit: the connection ends with this code (RFC 9113, section 5.4.1)."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
@@ -21,7 +21,7 @@ class ConnectionFault(Exception):
         self.text = text
 
 
-class Charged(Sender):
+class FloodControl(Sender):
     """A connection that keeps the account."""
 
     __slots__ = (
@@ -63,7 +63,7 @@ class Charged(Sender):
         self._control_time = self.now
         self._control_budget = min(self._control_budget + earned, self.limits.control_frames_burst)
         if self._control_budget < 0:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
+            raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
 
     def _charge_reset(self) -> None:
         """Count a stream that ended before its time."""
@@ -71,4 +71,4 @@ class Charged(Sender):
         self._reset_time = self.now
         self._reset_budget = min(self._reset_budget + earned, self.limits.resets_burst) - 1
         if self._reset_budget < 0:
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too many resets")
+            raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too many resets")

@@ -32,7 +32,7 @@ DEADLINE_TEXT: Final = "context deadline exceeded"
 _TIMEOUT_UNITS: Final = {0x48: 3600.0, 0x4D: 60.0, 0x53: 1.0, 0x6D: 1e-3, 0x75: 1e-6, 0x6E: 1e-9}  # H M S m u n
 
 
-class MessageFault(Exception):
+class MessageError(Exception):
     """A message cannot be read: the call ends with this status."""
 
     def __init__(self, code: Code, text: str) -> None:
@@ -59,18 +59,18 @@ def gunzip(packed: bytes, limit_bytes: int) -> bytes:
     try:
         message = unpacker.decompress(packed, limit_bytes + 1)
     except zlib.error as error:
-        raise MessageFault(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
+        raise MessageError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
     if len(message) > limit_bytes:
-        raise MessageFault(
+        raise MessageError(
             Code.RESOURCE_EXHAUSTED, f"grpc: received message after decompression larger than max {limit_bytes}"
         )
     if not unpacker.eof:
-        raise MessageFault(Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")
+        raise MessageError(Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")
     return message
 
 
-def too_large(size_bytes: int, limit_bytes: int) -> MessageFault:
-    return MessageFault(
+def too_large(size_bytes: int, limit_bytes: int) -> MessageError:
+    return MessageError(
         Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size_bytes} vs. {limit_bytes})"
     )
 
@@ -117,7 +117,7 @@ class MessageReader:
         return gunzip(message, self._limit) if flag else message
 
 
-class PieceReader(MessageReader):
+class ChunkReader(MessageReader):
     """Hands one message to `consume` as it arrives, without its prefix; `next` then gives an empty one in its place."""
 
     __slots__ = ("_consume", "_fault", "_missing", "_taken")
@@ -140,14 +140,14 @@ class PieceReader(MessageReader):
     def feed(self, data: bytes | memoryview) -> None:
         try:
             self._consume(data if self._taken else data[PREFIX_SIZE:])
-        except MessageFault as fault:
+        except MessageError as fault:
             self._fault = fault.code, fault.text
         self._taken += len(data)
         self._missing -= len(data)
 
     def next(self) -> bytes | None:
         if self._fault is not None:
-            raise MessageFault(*self._fault)
+            raise MessageError(*self._fault)
         if self._missing > 0 or not self._taken:
             return None
         self._taken = 0
@@ -157,9 +157,9 @@ class PieceReader(MessageReader):
 def check_prefix(flag: int, size_bytes: int, limit_bytes: int, *, gzip: bool) -> None:
     """Raise MessageFault for a prefix that cannot begin a message we take."""
     if flag > 1:
-        raise MessageFault(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
+        raise MessageError(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
     if flag and not gzip:
-        raise MessageFault(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+        raise MessageError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
     if size_bytes > limit_bytes:
         raise too_large(size_bytes, limit_bytes)
 

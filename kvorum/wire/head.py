@@ -30,7 +30,7 @@ NOT_GRPC: Final = 415
 _UPPER: Final = frozenset(range(0x41, 0x5B))
 
 
-class Refusal:
+class Rejection:
     """How a request ends that never reaches a handler: trailers only, under this HTTP status."""
 
     __slots__ = ("code", "fields", "http_status", "text")
@@ -81,7 +81,7 @@ class Head:
     """No valid HTTP/2 request (RFC 9113, section 8.1.1): a stream error PROTOCOL_ERROR."""
     trailers: bool
     """A valid block without pseudo-header fields: what may end a request stream."""
-    refusal: Refusal | None
+    refusal: Rejection | None
     http: HttpRequest | None
     """The request, where `refusal` is that its content type is not gRPC's."""
 
@@ -106,9 +106,9 @@ class Head:
         return head
 
 
-def _bad_timeout(text: bytes) -> Refusal:
+def _bad_timeout(text: bytes) -> Rejection:
     shown = text.decode("utf-8", "backslashreplace")
-    return Refusal(Code.INTERNAL, f'malformed grpc-timeout: "{shown}"', 400)
+    return Rejection(Code.INTERNAL, f'malformed grpc-timeout: "{shown}"', 400)
 
 
 def _valid(name: bytes, value: bytes) -> bool:
@@ -135,7 +135,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     head.timeout_s = head.route = head.refusal = head.http = None
     head.gzip = head.malformed = head.trailers = False
     if fields is None:
-        head.refusal = Refusal(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
+        head.refusal = Rejection(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
         return head
     pseudo: dict[bytes, bytes] = {}
     regular: list[hpack.Field] = []
@@ -168,26 +168,26 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
         try:
             head.metadata = grpc.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
         except ValueError as error:
-            head.refusal = Refusal(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
+            head.refusal = Rejection(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
     if head.refusal is None:
         found = routes(head.path)
-        if isinstance(found, Refusal):
+        if isinstance(found, Rejection):
             head.refusal = found
         else:
             head.route = found
     return head
 
 
-def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Refusal | None:
+def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Rejection | None:
     content_type = values.get(b"content-type", b"")
     subtype = content_type[len(grpc.CONTENT_TYPE) :]
     if not content_type.lower().startswith(grpc.CONTENT_TYPE) or subtype[:1] not in (b"", b"+", b";"):
         shown = content_type.decode("utf-8", "backslashreplace")
-        return Refusal(Code.INVALID_ARGUMENT, f'invalid gRPC request content-type "{shown}"', NOT_GRPC)
+        return Rejection(Code.INVALID_ARGUMENT, f'invalid gRPC request content-type "{shown}"', NOT_GRPC)
     if method != b"POST":
         shown = method.decode("utf-8", "backslashreplace")
         text = f'Received a HEADERS frame with :method "{shown}" which should be POST'
-        return Refusal(Code.INTERNAL, text, 405)
+        return Rejection(Code.INTERNAL, text, 405)
     timeout = values.get(b"grpc-timeout")
     if timeout is not None:
         head.timeout_s = grpc.parse_timeout(timeout)
@@ -198,7 +198,7 @@ def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Refusa
         head.gzip = True
     elif encoding != b"identity":
         shown = encoding.decode("utf-8", "backslashreplace")
-        return Refusal(
+        return Rejection(
             Code.UNIMPLEMENTED,
             f'grpc: Decompressor is not installed for grpc-encoding "{shown}"',
             fields=((b"grpc-accept-encoding", b"identity,gzip"),),

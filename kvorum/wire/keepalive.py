@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire import frames
-from kvorum.wire.connection import Connection, ConnectionFault
+from kvorum.wire.connection import Connection, ProtocolViolation
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ServerLimits
 
@@ -26,7 +26,7 @@ BDP_SAMPLE_BYTES: Final = 128 << 10
 """The client sets its windows to twice the bytes that it received before the ACK."""
 
 
-class KeptConnection(Connection):
+class KeepaliveConnection(Connection):
     """A server's connection, as far as time is concerned."""
 
     __slots__ = (
@@ -75,14 +75,14 @@ class KeptConnection(Connection):
         self._recent_id = self.last_peer_id
         limits = self.server_limits
         if not self._settings_seen and now - self._accepted_at > limits.preface_timeout_s:
-            self._fail(ConnectionFault(ErrorCode.SETTINGS_TIMEOUT, "no preface"))
+            self._fail(ProtocolViolation(ErrorCode.SETTINGS_TIMEOUT, "no preface"))
         elif not self.last_peer_id and now - self._accepted_at > limits.first_request_timeout_s:
-            self._fail(ConnectionFault(ErrorCode.NO_ERROR, "no request"))
+            self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "no request"))
         elif self._pinged_at is not None:
             if self.last_received > self._pinged_at:
                 self._pinged_at = None
             elif now - self._pinged_at > limits.keepalive_timeout_s:
-                self._fail(ConnectionFault(ErrorCode.NO_ERROR, "keepalive ping not answered"))
+                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping not answered"))
         elif now - self.last_received > limits.keepalive_interval_s:
             self._pinged_at = now
             self.out.append(frames.ping(_ALIVE_PING, ack=False))
@@ -170,7 +170,7 @@ class KeptConnection(Connection):
         elif early:
             self._strikes += 1
             if self._strikes > _PING_STRIKES:
-                raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
+                raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
     def _on_pong(self, payload: bytes) -> None:
         if payload == _DRAIN_PING and self.draining:

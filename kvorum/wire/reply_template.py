@@ -14,7 +14,7 @@ from kvorum.wire.reply_head import ReplyHead
 TRAILERS: Final = frames.END_HEADERS | frames.END_STREAM
 
 
-class ReplyForm(NamedTuple):
+class ReplyTemplate(NamedTuple):
     """The form of a reply that has come. It holds until another header block has been decoded."""
 
     begin: bytes
@@ -32,7 +32,7 @@ class ReplyForm(NamedTuple):
     tail: ReplyHead
 
 
-def form_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyForm | None:
+def form_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyTemplate | None:
     """That of the reply which `data` begins with; None if it is not all there, or not the usual one. `heads` are the
     blocks whose meaning is known."""
     blocks = []
@@ -51,7 +51,7 @@ def form_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyForm | None:
         return None
     block, _, end_block = blocks
     begin, end = Struct(f">5sI{len(block)}sIBIBI"), Struct(f">5sI{len(end_block)}s")
-    return ReplyForm(
+    return ReplyTemplate(
         frames.pack_head(len(block) << 8 | frames.HEADERS, frames.END_HEADERS, 0)[:5],
         block,
         begin.unpack_from,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvorum.errors import Code
 from kvorum.wire.deadlines import Deadlines
-from kvorum.wire.head import Head, Refusal
+from kvorum.wire.head import Head, Rejection
 from kvorum.wire.limits import ServerLimits
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ class StreamRoute(Route):
         self.open = open_stream
 
 
-class Arrival:
+class RequestContext:
     """What is known of the request whose handler is being called."""
 
     __slots__ = ("has_more",)
@@ -143,10 +143,10 @@ class ServerShared:
         streams: dict[str, StreamOpen],
         limits: ServerLimits,
         http: "Http2Handler | None" = None,
-        arrival: Arrival | None = None,
+        arrival: RequestContext | None = None,
     ) -> None:
         self.limits = limits
-        self.arrival = arrival if arrival is not None else Arrival()
+        self.arrival = arrival if arrival is not None else RequestContext()
         self.http = http
         """Serves the requests that are not gRPC; None: they are refused."""
         self.deadlines = Deadlines()
@@ -157,14 +157,14 @@ class ServerShared:
         self.routes.update({path: StreamRoute(path, open_stream) for path, open_stream in streams.items()})
         self.services = {route.service for route in self.routes.values()}
 
-    def find(self, path: str) -> Route | Refusal:
+    def find(self, path: str) -> Route | Rejection:
         """What serves a path."""
         route = self.routes.get(path)
         if route is not None:
             return route
         service, slash, method = path.removeprefix("/").rpartition("/")
         if not slash:
-            return Refusal(Code.UNIMPLEMENTED, f'malformed method name: "{path}"')
+            return Rejection(Code.UNIMPLEMENTED, f'malformed method name: "{path}"')
         if service in self.services:
-            return Refusal(Code.UNIMPLEMENTED, f"unknown method {method} for service {service}")
-        return Refusal(Code.UNIMPLEMENTED, f"unknown service {service}")
+            return Rejection(Code.UNIMPLEMENTED, f"unknown method {method} for service {service}")
+        return Rejection(Code.UNIMPLEMENTED, f"unknown service {service}")

@@ -20,7 +20,7 @@ from kvorum.wire.direct_write import hand_over, plain_descriptor
 from kvorum.wire.http1 import Http1Connection, Http1Handler
 from kvorum.wire.http2 import Http2Handler
 from kvorum.wire.limits import ServerLimits
-from kvorum.wire.routes import Arrival, Route, ServerShared, StreamOpen, UnaryHandler
+from kvorum.wire.routes import RequestContext, Route, ServerShared, StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import prepare
 from kvorum.wire.tls import guard
@@ -44,7 +44,7 @@ class Server:
         limits: ServerLimits | None = None,
         http1: Http1Handler | None = None,
         http2: Http2Handler | None = None,
-        arrival: Arrival | None = None,
+        arrival: RequestContext | None = None,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
         `http2` a request on HTTP/2 that is not gRPC is refused."""

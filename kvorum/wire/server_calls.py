@@ -70,11 +70,11 @@ class UnaryCall(Stream):
                 self.message = reader.next()
                 connection.unfinished_bytes -= before - reader.held_bytes
             if self.message is not None and reader.held_bytes:
-                raise grpc.MessageFault(Code.INTERNAL, "grpc: more than one message in a unary request")
+                raise grpc.MessageError(Code.INTERNAL, "grpc: more than one message in a unary request")
             if end_stream and self.message is None:
                 text = "unexpected EOF" if reader.held_bytes else "grpc: no message in a unary request"
-                raise grpc.MessageFault(Code.INTERNAL, text)
-        except grpc.MessageFault as fault:
+                raise grpc.MessageError(Code.INTERNAL, text)
+        except grpc.MessageError as fault:
             connection.fail(self.id, fault.code, fault.text)
             return
         if end_stream and self.message is not None:
@@ -263,8 +263,8 @@ class ServerStream(Stream):
             try:
                 message = reader.next()
                 if message is None and half_close and before:
-                    raise grpc.MessageFault(Code.INTERNAL, "unexpected EOF")
-            except grpc.MessageFault as fault:
+                    raise grpc.MessageError(Code.INTERNAL, "unexpected EOF")
+            except grpc.MessageError as fault:
                 self.cancel(fault.code, fault.text, CancelReason.FAULT)
                 return
             if message is None:

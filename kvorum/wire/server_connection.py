@@ -6,14 +6,14 @@ from typing import Any, Final
 
 from kvorum.errors import Code
 from kvorum.wire import frames, grpc, hpack
-from kvorum.wire.connection import ConnectionFault
+from kvorum.wire.connection import ProtocolViolation
 from kvorum.wire.deadlines import SLOTS_PER_S
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT
 from kvorum.wire.head import Head, parse_request
 from kvorum.wire.http2 import Http2Exchange
-from kvorum.wire.keepalive import KeptConnection
+from kvorum.wire.keepalive import KeepaliveConnection
 from kvorum.wire.routes import (
     CancelReason,
     Route,
@@ -49,7 +49,7 @@ _COPIED_BYTES: Final = 256 << 10
 """A larger reply is not copied behind its prefix, which gets a frame of its own."""
 
 
-class ServerConnection(KeptConnection):
+class ServerConnection(KeepaliveConnection):
     """One client's connection."""
 
     __slots__ = (
@@ -422,11 +422,11 @@ class ServerConnection(KeptConnection):
     def _on_late_headers(self, stream_id: int, head: Head, end_stream: bool) -> None:
         """A block on a stream that was opened before: trailers."""
         if self._is_idle(stream_id):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even stream")
+            raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "HEADERS on an even stream")
         stream = self.streams.get(stream_id)
         if stream is None:
             if stream_id not in self._reset_ids:
-                raise ConnectionFault(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
+                raise ProtocolViolation(ErrorCode.STREAM_CLOSED, "HEADERS on a closed stream")
             self._charge(1)
         elif stream.remote_closed:
             self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)

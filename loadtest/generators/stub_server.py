@@ -47,7 +47,7 @@ UNARY: Final = {
 }
 
 
-class Answers:
+class StubResponses:
     """Answers to unary calls, `AT_ONCE` in one write: so a client with many calls under way need not wait for them all,
     and is as fast as it can be."""
 
@@ -124,7 +124,7 @@ class Events:
 async def serve() -> None:
     """Until standard input ends."""
     loop = asyncio.get_running_loop()
-    answers = Answers(loop.call_soon)
+    answers = StubResponses(loop.call_soon)
     server = Server(
         unary={path: answers.constant(answer) for path, answer in UNARY.items()},
         streams={WATCH: lambda stream, _head: Events(stream)},

@@ -69,11 +69,11 @@ class Load:
     def write(self, numbers: Iterable[int]) -> int:
         """Puts values that cannot be compressed; the number of the keys that were refused."""
         refused = 0
-        under_way: deque[Any] = deque()
+        in_flight: deque[Any] = deque()
 
         def finish() -> int:
             try:
-                under_way.popleft().result()
+                in_flight.popleft().result()
             except grpc.RpcError as error:
                 if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED:
                     raise
@@ -81,11 +81,11 @@ class Load:
             return 0
 
         for number in numbers:
-            if len(under_way) == IN_FLIGHT:
+            if len(in_flight) == IN_FLIGHT:
                 refused += finish()
             request = PutRequest(key=b"/steady/%08d" % number, value=os.urandom(self._value_bytes))
-            under_way.append(self._put.future(request, timeout=TIMEOUT_S))
-        while under_way:
+            in_flight.append(self._put.future(request, timeout=TIMEOUT_S))
+        while in_flight:
             refused += finish()
         return refused
 

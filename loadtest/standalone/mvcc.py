@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kvorum.node.apply.mvcc.database import Cursor
 from kvorum.node.apply.mvcc.message import HeaderFields
-from kvorum.node.apply.mvcc.store import Reading, Store
+from kvorum.node.apply.mvcc.store import SlicedRead, Store
 from kvorum.pb.rpc_pb2 import CompactionRequest, HashKVRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 _BATCH = 50
@@ -83,7 +83,7 @@ def get_all(store: Store, requests: list[bytes]) -> None:
         read(request)
 
 
-def finish(reading: bytes | Reading, slice_rows: int) -> float:
+def finish(reading: bytes | SlicedRead, slice_rows: int) -> float:
     """Step to the end; returns the longest slice in seconds."""
     assert not isinstance(reading, bytes)
     longest = 0.0

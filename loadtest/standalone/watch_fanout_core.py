@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from typing import Any, cast
 
-from kvorum.node.apply.event_feed import Feed
+from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
-from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
@@ -75,14 +75,14 @@ class Pipeline:
     """Feed, registry and front, with a clock for each."""
 
     def __init__(self) -> None:
-        self.feed = Feed(no_history)
+        self.feed = EventFeed(no_history)
         self.revision = 1
         self.asks: list[bytes] = []
         self.registry = Registry(self.asks.append)
         self.delivered: list[bytes] = []
         self.registry.add_front(FRONT, lambda: True, self.delivered.append)
         self.asked: list[bytes] = []
-        calls = Calls(
+        calls = PendingCalls(
             origin=FRONT,
             member=1,
             incarnation=1,

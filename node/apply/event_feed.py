@@ -16,8 +16,8 @@ from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
 from kvorum.node.apply.mvcc.keyspace import interval
 from kvorum.node.links.events import (
-    HistoryAsk,
-    MarkerAsk,
+    HistoryRequest,
+    MarkerRequest,
     RevisionChanges,
     decode_ask,
     encode_gap,
@@ -48,7 +48,7 @@ class ReadHistory(Protocol):
         ...
 
 
-class Feed:
+class EventFeed:
     """The sending end of the EVENTS stream. `wants_events` and `wants_prev` say what the store should report."""
 
     def __init__(self, history: ReadHistory, with_users: Callable[[], bool] = lambda: False) -> None:
@@ -65,7 +65,7 @@ class Feed:
         self.gaps = 0
         self._open = False
         self._items: list[bytes] = []
-        self._asks: deque[MarkerAsk | HistoryAsk] = deque()
+        self._asks: deque[MarkerRequest | HistoryRequest] = deque()
         self._reading: Iterator[bytes | None] | None = None  # the response to the HistoryAsk, while it is read
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
@@ -129,7 +129,7 @@ class Feed:
         asks = self._asks
         while asks:
             ask = asks.popleft()
-            if isinstance(ask, MarkerAsk):
+            if isinstance(ask, MarkerRequest):
                 self.wants_events = ask.want_events
                 self.wants_prev = ask.want_prev
                 items.append(encode_marker(ask.ask, revision, compacted, self._with_users()))
@@ -153,7 +153,7 @@ class Feed:
         """Releases the view of the database that an unfinished slice holds."""
         self._reading = None
 
-    def _slice(self, ask: HistoryAsk, compacted: int) -> Iterator[bytes | None]:
+    def _slice(self, ask: HistoryRequest, compacted: int) -> Iterator[bytes | None]:
         """Yields None between steps, then the HISTORY item."""
         ranges = None if ask.ranges is None else KeyRanges(interval(*one) for one in ask.ranges)
         try:

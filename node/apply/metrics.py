@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 
-from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.keyspace import Event
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.read_index import ReadIndex
-from kvorum.node.links.stats import Figures, Histogram, histogram
+from kvorum.node.links.stats import Histogram, MetricValues, histogram
 
 
-class ApplyFigures:
+class ApplyMetrics:
     """Counts since the process began, in the units of the series."""
 
     def __init__(self) -> None:
@@ -52,7 +52,7 @@ class ApplyFigures:
         self.compacted_at = time.time()
         self.compaction_ms.observe(took_s * 1000)
 
-    def snapshot(self, store: Store, machine: Machine, read_index: ReadIndex, quota: int | None) -> Figures:
+    def snapshot(self, store: Store, machine: StateMachine, read_index: ReadIndex, quota: int | None) -> MetricValues:
         """All series of the apply process."""
         size, in_use = store.sizes()
         return {

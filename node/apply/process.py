@@ -13,7 +13,7 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.node import membership
-from kvorum.node.apply.event_feed import Feed
+from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.host.host import Host, ProcessHost, Stopped
 from kvorum.node.apply.host.quota import is_disk_full, shortage
 from kvorum.node.apply.leadership import Leadership
@@ -21,24 +21,24 @@ from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.state_machine import Machine, Replies
+from kvorum.node.apply.machine.state_machine import Replies, StateMachine
 from kvorum.node.apply.maintenance.auto_compaction import of_settings
 from kvorum.node.apply.maintenance.compactor import Compactor
-from kvorum.node.apply.maintenance.internal_proposals import OwnRequests, split_replies
+from kvorum.node.apply.maintenance.internal_proposals import InternalProposals, split_replies
 from kvorum.node.apply.maintenance.reclaimer import Reclaimer
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed, damage_behind, describe, is_damage
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.reads.dispatch import Reads
+from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.snapshots.backups import Backups
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.apply.status import state_of
-from kvorum.node.apply.timing import Times
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.flusher import Flusher
 from kvorum.node.apply.writes.pipeline import AWAITING_WAL_SYNC, WritePipeline
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, PRIORITY_REQUEST, STOP_ON_DEFRAGMENT
@@ -66,7 +66,7 @@ from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
 from kvorum.node.processes.start_gate import confirm_store
-from kvorum.node.slow_log import SlowLines
+from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.runtime import malloc
 from kvorum.telemetry.log import Logger
@@ -77,7 +77,7 @@ TICK_S: Final = 0.5
 LONG_READS_TURN_S: Final = 0.001
 """Slices of long reads run for this long. A write that arrives meanwhile waits for the end of the turn."""
 
-TASK_PATIENCE_S: Final = 0.01
+TASK_TIMEOUT_S: Final = 0.01
 
 LOOK_BYTES: Final = 1 << 20
 """After so many logged bytes the quota and the disk are looked at, without waiting for the tick."""
@@ -129,8 +129,8 @@ class Apply:
         self._alarms = Alarms(database.table(alarms.TABLE))
         self._membership = Membership(database.table(membership.TABLE))
         self._outbox = Outbox(links.outlet, links.send)
-        self._figures = ApplyFigures()
-        self._times = Times(SlowLines(logger.warn, config.warning_apply_duration_s), self._figures, host.now)
+        self._figures = ApplyMetrics()
+        self._times = ApplyTimer(SlowLog(logger.warn, config.warning_apply_duration_s), self._figures, host.now)
         self._compactor = Compactor(
             store.compaction,
             self._outbox,
@@ -141,14 +141,14 @@ class Apply:
             sleep_interval_s=config.compaction_sleep_interval_s,
         )
         tokens = SimpleTokens(config.auth_tokens.ttl_s)
-        self._machine = Machine(
+        self._machine = StateMachine(
             member_id=child.member_id,
             incarnation=child.incarnation,
             store=store,
             lessor=self._lessor,
             membership=self._membership,
             alarms=self._alarms,
-            users=Users(database.table(auth_rows.TABLE)),
+            users=AuthStore(database.table(auth_rows.TABLE)),
             physical=self._compactor,
             logged_in=lambda token, user: tokens.add(token, user, host.now()),
             apart=self._times.apart,
@@ -156,20 +156,20 @@ class Apply:
         )
         request_timeout_s = config.request_timeout_s
         self._leadership = Leadership(child.member_id, self._lessor, config.election_timeout_s)
-        self._reads = Reads(
+        self._reads = ReadDispatcher(
             self._machine,
             self._outbox,
             self._figures,
             self._leadership,
             host.now,
-            host.run_aside,
+            host.run_in_thread,
             max_request_bytes=config.max_request_bytes,
             request_timeout_s=request_timeout_s,
             times=self._times,
             tokens=tokens,
             on_defragment=self._tell_defragmenting,
         )
-        self._feed = Feed(store.history_steps, lambda: self._machine.users.enabled)
+        self._feed = EventFeed(store.history_steps, lambda: self._machine.users.enabled)
         logger.info("opened the database", took_s=round(host.now() - started, 3), revision=store.revision)
         self._read_index = self._reads.read_index
         self._serving = False
@@ -194,7 +194,7 @@ class Apply:
         self._background_at = 0.0
         self._all_read_at = 0.0
         self._next_expiry_at = 0.0
-        self._own = OwnRequests(
+        self._own = InternalProposals(
             member_id=child.member_id,
             incarnation=child.incarnation,
             send=links.send,
@@ -204,12 +204,12 @@ class Apply:
             prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
         )
         self._more_tasks = False
-        self._flusher = Flusher(database, logger, host.run_aside, config.snapshot_count)
+        self._flusher = Flusher(database, logger, host.run_in_thread, config.snapshot_count)
         self._checkpoints = Checkpoints(
             database,
             config.snap_path,
             logger,
-            run_aside=host.run_aside,
+            run_in_thread=host.run_in_thread,
             read=host.read_checkpoint,
             now=host.now,
             free_bytes=host.free_bytes,
@@ -219,7 +219,7 @@ class Apply:
             database,
             config.snap_path,
             logger,
-            run_aside=host.run_aside,
+            run_in_thread=host.run_in_thread,
             now=host.now,
             free_bytes=host.free_bytes,
             took=self._figures.snapshot_s.observe,
@@ -342,7 +342,7 @@ class Apply:
     def _background_due_at(self, now: float) -> float:
         until = min(self._next_tick_at, self._reclaimer.due_at)
         if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:  # for a thread, or their front
-            until = min(until, now + TASK_PATIENCE_S)
+            until = min(until, now + TASK_TIMEOUT_S)
         if (due_at := self._compactor.due_at) is not None:
             until = min(until, due_at)
         return min(until, self._progress_at) if self._has_progress else until
@@ -433,11 +433,11 @@ class Apply:
         for process in (Process.RAFT, *self._fronts):
             self._links.send_control(process, Kind.MEMBERS, members)
 
-    def _tell_defragmenting(self, is_under_way: bool) -> None:
+    def _tell_defragmenting(self, is_in_progress: bool) -> None:
         """The fronts say to load balancers that this member would rather have no calls, if that is wanted (MA19)."""
         if STOP_ON_DEFRAGMENT in self._config.feature_gates:
             for front in self._fronts:
-                self._links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_under_way))
+                self._links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_in_progress))
 
     def _tell_progress(self, now: float) -> None:
         self._has_progress = False

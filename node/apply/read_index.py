@@ -27,7 +27,7 @@ MAX_WAITING_BYTES: Final = 64 << 20
 """Bounds on what waits here: frames of reads, and their bytes. What comes beyond is refused."""
 
 
-class Waiting(NamedTuple):
+class PendingReads(NamedTuple):
     """Reads of one reader: the records in `data[at:]`, to be given up at `until`."""
 
     reader: Reader
@@ -44,13 +44,13 @@ class ReadIndex:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._next: deque[Waiting] = deque()  # wait for the next ask
-        self._asked: deque[Waiting] = deque()  # the ask under way is theirs
+        self._next: deque[PendingReads] = deque()  # wait for the next ask
+        self._asked: deque[PendingReads] = deque()  # the ask under way is theirs
         self._asked_at = 0.0
         self._asked_under = (0, 0)
         self._first_number = 1  # of the asks made for them: any of these may be answered
         self._last_number = 0
-        self._known: deque[tuple[int, deque[Waiting]]] = deque()  # with their index, which is not applied yet
+        self._known: deque[tuple[int, deque[PendingReads]]] = deque()  # with their index, which is not applied yet
         self._leadership = (0, 0)
         self.waiting = 0
         self.waiting_bytes = 0
@@ -64,7 +64,7 @@ class ReadIndex:
         size = len(data) - at
         if self.waiting >= MAX_WAITING or self.waiting_bytes + size > MAX_WAITING_BYTES:
             return False
-        self._next.append(Waiting(reader, data, at, now + self._timeout_s))
+        self._next.append(PendingReads(reader, data, at, now + self._timeout_s))
         self.waiting += 1
         self.waiting_bytes += size
         return True
@@ -93,15 +93,15 @@ class ReadIndex:
             self._known.append((index, self._asked))
             self._asked = deque()
 
-    def ready(self, applied_index: int) -> deque[Waiting]:
+    def ready(self, applied_index: int) -> deque[PendingReads]:
         """The reads that may be answered now that the store has applied `applied_index`."""
-        found: deque[Waiting] = deque()
+        found: deque[PendingReads] = deque()
         known = self._known
         while known and known[0][0] <= applied_index:
             found += known.popleft()[1]
         return self._taken(found)
 
-    def on_leadership(self, term: int, leader: int) -> deque[Waiting]:
+    def on_leadership(self, term: int, leader: int) -> deque[PendingReads]:
         """Who leads now; 0: nobody is known to. Returns the reads that fail with `leader changed` (P14)."""
         if not leader or (term, leader) == self._leadership:
             return deque()
@@ -111,9 +111,9 @@ class ReadIndex:
         self.failed += 1
         return self._taken(self._give_up())
 
-    def expired(self, now: float) -> deque[Waiting]:
+    def expired(self, now: float) -> deque[PendingReads]:
         """The reads that have waited too long for an index."""
-        found: deque[Waiting] = deque()
+        found: deque[PendingReads] = deque()
         if self._asked and self._asked[-1].until <= now:
             found = self._give_up()
         for queue in (self._asked, self._next):
@@ -121,7 +121,7 @@ class ReadIndex:
                 found.append(queue.popleft())
         return self._taken(found)
 
-    def release(self) -> deque[Waiting]:
+    def release(self) -> deque[PendingReads]:
         """All of them, since this member alone decides now."""
         found = self._asked
         self._asked = deque()
@@ -139,11 +139,11 @@ class ReadIndex:
             return min(self._asked_at + RETRY_S, self._asked[0].until)
         return self._next[0].until if self._next else None
 
-    def _give_up(self) -> deque[Waiting]:
+    def _give_up(self) -> deque[PendingReads]:
         found, self._asked = self._asked, deque()
         return found
 
-    def _taken(self, found: deque[Waiting]) -> deque[Waiting]:
+    def _taken(self, found: deque[PendingReads]) -> deque[PendingReads]:
         self.waiting -= len(found)
         for one in found:
             self.waiting_bytes -= len(one.data) - one.at

@@ -5,16 +5,21 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.node.apply.machine import alarms
-from kvorum.node.apply.machine.state_machine import Machine
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.metrics import ApplyFigures
-from kvorum.node.apply.reads.dispatch import Reads
-from kvorum.node.apply.timing import Times
+from kvorum.node.apply.metrics import ApplyMetrics
+from kvorum.node.apply.reads.dispatch import ReadDispatcher
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.processes.child import ChildContext
 
 
 def state_of(
-    child: ChildContext, machine: Machine, reads: Reads, figures: ApplyFigures, times: Times, health: StoreHealth
+    child: ChildContext,
+    machine: StateMachine,
+    reads: ReadDispatcher,
+    figures: ApplyMetrics,
+    times: ApplyTimer,
+    health: StoreHealth,
 ) -> dict[str, Any]:
     """The answer to a STATE_ASK."""
     store, membership = machine.store, machine.membership

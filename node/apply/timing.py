@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvorum.node.apply.machine.state_machine import Handler
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.links.request_text import message_text, range_count
 from kvorum.node.links.requests import Op
-from kvorum.node.links.stats import REQUEST_TYPES, Figures, Histograms
-from kvorum.node.slow_log import SlowLines, duration_text
+from kvorum.node.links.stats import REQUEST_TYPES, Histograms, MetricValues
+from kvorum.node.slow_log import SlowLog, duration_text
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -39,7 +39,7 @@ LOGGED: Final[dict[int, tuple[str, Any]]] = {
 """What the log's requests are called in the reference's messages."""
 
 
-class Read(NamedTuple):
+class CompletedRead(NamedTuple):
     """A read that was answered: its op, its request, and its reply or the text of its error. Of a large reply it has
     the end alone, and the size."""
 
@@ -50,13 +50,13 @@ class Read(NamedTuple):
     size_bytes: int = 0
 
 
-class Times:
+class ApplyTimer:
     """Is told when things began, and looks at the clock `now` when they end.
 
     `lines` has the limit above which a request is slow; `figures` counts those.
     """
 
-    def __init__(self, lines: SlowLines, figures: ApplyFigures, now: Callable[[], float]) -> None:
+    def __init__(self, lines: SlowLog, figures: ApplyMetrics, now: Callable[[], float]) -> None:
         self._lines = lines
         self._limit_s = lines.limit_s
         self._figures = figures
@@ -71,7 +71,7 @@ class Times:
         self._apart = 0  # requests of this slice that were timed by themselves
         self._apart_s = 0.0
 
-    def snapshot(self) -> Figures:
+    def snapshot(self) -> MetricValues:
         """The series."""
         return {
             "etcd_server_apply_duration_seconds": self._apply_s.snapshot(),
@@ -149,7 +149,7 @@ class Times:
         self._figures.slow_applies += read
         return True
 
-    def read_alone(self, came_s: float, began_s: float, read: Read) -> None:
+    def read_alone(self, came_s: float, began_s: float, read: CompletedRead) -> None:
         """A read of several slices has ended."""
         now = self._now()
         self._observe_read(read.op, not read.error, now - came_s, now - began_s, 1)
@@ -157,7 +157,7 @@ class Times:
             self._figures.slow_applies += 1
             self.tell_slow(came_s, (read,))
 
-    def tell_slow(self, came_s: float, reads: Iterable[Read]) -> None:
+    def tell_slow(self, came_s: float, reads: Iterable[CompletedRead]) -> None:
         """Writes lines for reads that were slow."""
         took_s = self._now() - came_s
         for read in reads:
@@ -185,7 +185,7 @@ def _logged(op: int, body: bytes) -> str:
     return f"{name}:<{message_text(message, body)}>"
 
 
-def _read_fields(read: Read) -> dict[str, str]:
+def _read_fields(read: CompletedRead) -> dict[str, str]:
     response = f"size:{read.size_bytes or len(read.reply)}"
     if read.op == Op.RANGE:
         prefix, request = "read-only range ", message_text(RangeRequest, read.request)

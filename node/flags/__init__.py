@@ -10,7 +10,7 @@ from typing import NamedTuple
 from kvorum.node.config import Config
 from kvorum.node.flags.build import Values, build_config, build_log_settings
 from kvorum.node.flags.checks import CheckFailed
-from kvorum.node.flags.command_line import HelpAsked, UsageError, read_command_line
+from kvorum.node.flags.command_line import HelpRequested, UsageError, read_command_line
 from kvorum.node.flags.default_host import default_host
 from kvorum.node.flags.environment import Shadowed, read_environment
 from kvorum.node.flags.help import USAGE, help_text, version_text
@@ -50,7 +50,7 @@ def parse(
     """
     try:
         line = read_command_line(argv[1:])
-    except HelpAsked:
+    except HelpRequested:
         return Exit(0, stdout=help_text())
     except UsageError as error:
         return Exit(2, stderr=f"{error}\n{USAGE}")

@@ -24,7 +24,7 @@ from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.startup_log import Note
-from kvorum.node.flags.table import SETTINGS, Standing
+from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import read_initial_cluster
 from kvorum.runtime.exit import StartFailed
@@ -380,7 +380,7 @@ def _warnings(values: Values, config: Config, tls_file: str) -> list[Note]:
     notes = [
         Note(Level.WARN, "flag has no meaning in kvorum and is ignored", {"flag": "--" + name})
         for name in values.given
-        if SETTINGS[name].standing is Standing.NO_MEANING
+        if SETTINGS[name].standing is Support.NO_MEANING
     ]
     notes += [
         Note(Level.WARN, "flag has no effect without another", {"flag": "--" + name, "other": "--" + needed})

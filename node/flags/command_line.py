@@ -17,7 +17,7 @@ class UsageError(Exception):
     """A flag cannot be read: the text goes to standard error with the usage, and the process exits with 2."""
 
 
-class HelpAsked(Exception):
+class HelpRequested(Exception):
     """`-h` or `--help` was met."""
 
 
@@ -64,7 +64,7 @@ def read_command_line(arguments: Sequence[str]) -> CommandLine:
         flag = FLAGS.get(name) or IGNORED.get(name) or OLDER.get(name)
         if flag is None:
             if name in ("help", "h"):
-                raise HelpAsked
+                raise HelpRequested
             raise UsageError(f"flag provided but not defined: -{name}")
         if flag.kind is ValueKind.IGNORED:
             ignored.append(name)

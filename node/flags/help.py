@@ -6,7 +6,7 @@ import textwrap
 from typing import Final
 
 from kvorum import API_VERSION, __version__
-from kvorum.node.flags.table import GROUPS, Flag, Standing
+from kvorum.node.flags.table import GROUPS, Flag, Support
 from kvorum.node.flags.values import ValueKind
 
 USAGE: Final = """\
@@ -51,7 +51,7 @@ def help_text() -> str:
 def _flag_text(flag: Flag) -> str:
     default = flag.default if flag.kind is not ValueKind.BOOL or flag.default == "true" else "false"
     about = flag.help
-    if flag.standing is Standing.NO_MEANING:
+    if flag.standing is Support.NO_MEANING:
         about += " Accepted without effect."
     lines = textwrap.wrap(about, 112, initial_indent="    ", subsequent_indent="    ")
     return f"  --{flag.name} '{default}'\n" + "\n".join(lines) + "\n"

@@ -21,7 +21,7 @@ S, B, INT, U, U32, D, URLS, LIST = (
 )
 
 
-class Standing(Enum):
+class Support(Enum):
     """What kvorum does with a flag."""
 
     SUPPORTED = "supported"
@@ -29,7 +29,7 @@ class Standing(Enum):
     """Turns something inside the reference server that kvorum has not: accepted with a warning."""
 
 
-YES, NO_MEANING = Standing.SUPPORTED, Standing.NO_MEANING
+YES, NO_MEANING = Support.SUPPORTED, Support.NO_MEANING
 
 
 class Flag(NamedTuple):
@@ -38,7 +38,7 @@ class Flag(NamedTuple):
     name: str
     kind: ValueKind
     default: str
-    standing: Standing
+    standing: Support
     help: str
     choices: tuple[str, ...] = ()
 

@@ -18,7 +18,7 @@ from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_c
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import LINEARIZABLE, OWN, Op
-from kvorum.node.links.state import StateAsks, States
+from kvorum.node.links.state import StateQueries, States
 from kvorum.node.start.peer_hashes import Ask, OtherMember, ask_peer
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
@@ -39,7 +39,7 @@ class StoreHashes(Protocol):
         """Those of all other members at a revision."""
 
 
-class DataChecks:
+class CorruptionChecker:
     """Both kinds of comparison, each one at a time, while this member leads. `accuse` raises CORRUPT for a member."""
 
     def __init__(self, member: Member, hashes: StoreHashes, accuse: Callable[[int], None], logger: Logger) -> None:
@@ -153,7 +153,7 @@ class MemberHashes:
     def __init__(
         self,
         member: Member,
-        states: StateAsks,
+        states: StateQueries,
         ask: Ask,
         call_soon_threadsafe: Callable[..., object],
         logger: Logger,

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.dispatch.slow_log import SlowCalls
+from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.http.metrics import method_labels
 from kvorum.node.front.member import AnyHead, GuardedHandler
-from kvorum.node.links.stats import Figures, Histograms
+from kvorum.node.links.stats import Histograms, MetricValues
 from kvorum.wire.interceptors import ObservedSink
 
 
-class HandlingTimes:
+class GrpcLatency:
     """What calls take from their request to their answer, by method; `now` is monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -23,7 +23,7 @@ class HandlingTimes:
         """The handlers by path, with a look at the clock around each call."""
         return {path: self._timed(tuple(method_labels(path)), handler) for path, handler in handlers.items()}
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """The series."""
         return {"grpc_server_handling_seconds": self._seconds.snapshot()}
 
@@ -44,9 +44,9 @@ def timed(handler: GuardedHandler, now: Callable[[], float], tell: Callable[[Sin
 
 
 def told_when_slow(
-    slow_calls: SlowCalls, now: Callable[[], float], handlers: Mapping[str, GuardedHandler]
+    slow_calls: SlowCallLog, now: Callable[[], float], handlers: Mapping[str, GuardedHandler]
 ) -> dict[str, GuardedHandler]:
-    """Handlers that do more than ask apply once: so `Calls` cannot tell how long a client's call took."""
+    """Handlers that do more than ask apply once: so `PendingCalls` cannot tell how long a client's call took."""
 
     def teller(path: str) -> Callable[[Sink, float], None]:
         return lambda sink, took_s: slow_calls.ended(sink, path, took_s)

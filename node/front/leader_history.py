@@ -16,7 +16,7 @@ LEADERLESS_CHECKS: Final = 3
 """WP11: so many looks in a row that find no leader end the streams that want one."""
 
 
-class Leaders:
+class LeaderHistory:
     """`now` and all moments are monotonic seconds. `leader` is 0 while none is known.
 
     `voters` are the cluster's voting members. `connected_since` says since when this member is connected with others,

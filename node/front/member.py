@@ -8,8 +8,8 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
-from kvorum.node.front.dispatch.calls import Calls, Sink
-from kvorum.node.links.requests import MAX_NAME_BYTES, Known, Op, pack_refused, pack_user
+from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_refused, pack_user
 from kvorum.wire.routes import CancelReason
 
 
@@ -44,7 +44,7 @@ def caller_of(user: bytes, needs_leader: bool) -> Caller:
     return Caller(needs_leader, user)
 
 
-class Seen(NamedTuple):
+class CachedMetadata(NamedTuple):
     """Metadata of an authenticated call. The wire has one object for all calls of a connection with equal metadata."""
 
     metadata: Mapping[str, tuple[str | bytes, ...]]
@@ -60,7 +60,7 @@ MAX_SEEN: Final = 1000
 """Of 64 KiB each at most."""
 
 
-class Owners(Protocol):
+class TokenOwners(Protocol):
     """Whose tokens are: see `kvorum.node.front.auth.tokens`."""
 
     epoch: int
@@ -72,7 +72,7 @@ class Owners(Protocol):
         """Finds it out; may call `done` at once."""
 
 
-class NoOwners:
+class NoTokenOwners:
     """No token is good."""
 
     epoch = 0
@@ -127,7 +127,7 @@ class Member:
     member_id: int
     cluster_id: int
     limits: Limits
-    calls: Calls
+    calls: PendingCalls
     term: int = 0
     leader: int = 0
     is_changing_leader: bool = False
@@ -136,7 +136,7 @@ class Member:
     is_learner: bool = False
     members: frozenset[int] = frozenset()
     """The ids of all members, as far as this one has executed the log."""
-    tokens: Owners = field(default_factory=NoOwners)
+    tokens: TokenOwners = field(default_factory=NoTokenOwners)
     knows_certificates: bool = False
     """Whether a certificate's common name is its user (A55)."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
@@ -145,7 +145,7 @@ class Member:
     """Open streams whose clients asked for a leader with `hasleader` (likewise)."""
     requests_by_version: dict[tuple[str, str], int] = field(default_factory=dict)
     """Counts for etcd_server_client_requests_total: (client API version, kind of call) -> calls."""
-    seen: dict[tuple[int, str | None], Seen] = field(default_factory=dict)
+    seen: dict[tuple[int, str | None], CachedMetadata] = field(default_factory=dict)
     """By the `id` of the metadata and the certificate's common name, so that a caller is identified only once."""
     stream_failures: dict[tuple[str, str], int] = field(
         default_factory=lambda: {(api, way): 0 for api in (WATCH, KEEP_ALIVE) for way in (RECEIVE, SEND)}
@@ -239,7 +239,7 @@ def guarded(
                 or "token" in metadata
                 or "authorization" in metadata
             ):
-                sink = AskedAgain(member, sink, handle, head, message)
+                sink = AuthRetrySink(member, sink, handle, head, message)
             handler(sink, token, caller, message)
 
     return handle
@@ -255,7 +255,7 @@ def _remember(member: Member, head: AnyHead, sink: Sink, caller: Caller) -> None
         if len(member.seen) >= MAX_SEEN:
             member.seen.clear()
         key = (id(head.metadata), getattr(sink, "peer_common_name", None))
-        member.seen[key] = Seen(head.metadata, member.tokens.epoch, caller, label)
+        member.seen[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
 
 
 def admitted(member: Member, stream: Any, head: AnyHead) -> Caller | None:
@@ -304,7 +304,7 @@ def known_user(member: Member, caller: Caller) -> bytes | None:
         return member.tokens.find(caller.token)
     name = caller.common_name
     if name and member.knows_certificates and len(name.encode()) <= MAX_NAME_BYTES:
-        return pack_user(name, 0, Known.CERTIFICATE)
+        return pack_user(name, 0, AuthMethod.CERTIFICATE)
     return b""
 
 
@@ -319,7 +319,7 @@ def identify(member: Member, caller: Caller, done: Callable[[bytes], None]) -> N
         member.tokens.ask(caller.token, lambda found: done(found if isinstance(found, bytes) else pack_refused(*found)))
 
 
-class AskedAgain:
+class AuthRetrySink:
     """The sink of a unary call that names a user while users seem to be off, since this member lags behind.
 
     When it is executed they may be on: then it is refused for want of a user, and made again with the one it names.

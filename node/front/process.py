@@ -17,44 +17,44 @@ from kvorum.json.gateway import JsonGateway
 from kvorum.node.config import AuthTokens, MetricsDetail, TokenKind
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
-from kvorum.node.front.auth.passwords import PasswordProcess, Passwords
+from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.tokens import MemberTokens, NoTokens, Tokens
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.corruption_checks import DataChecks, MemberHashes, raises_corrupt
-from kvorum.node.front.dispatch.calls import Calls
-from kvorum.node.front.dispatch.slow_log import SlowCalls
-from kvorum.node.front.grpc_latency import HandlingTimes, told_when_slow
+from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
+from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.slow_log import SlowCallLog
+from kvorum.node.front.grpc_latency import GrpcLatency, told_when_slow
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import HealthChecks
-from kvorum.node.front.http.member_probes import MemberPages
-from kvorum.node.front.http.metrics import client_request_figures, grpc_figures, stream_failure_figures
-from kvorum.node.front.http.routes import ClientHttp, MetricsHttp, Pages
-from kvorum.node.front.leader_history import Leaders
+from kvorum.node.front.http.member_probes import LocalMemberView
+from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, stream_failure_metrics
+from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
+from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.member import Limits, Member, guarded
-from kvorum.node.front.publish import Announcement
+from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance
-from kvorum.node.front.services.auth import Logins
-from kvorum.node.front.services.locks import Locks
+from kvorum.node.front.services.auth import Authenticator
+from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import Snapshots
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
-from kvorum.node.links.state import StateAsks, States, answer
-from kvorum.node.links.stats import Figures, add
+from kvorum.node.links.state import StateQueries, States, answer
+from kvorum.node.links.stats import MetricValues, add
 from kvorum.node.processes import event_loop
-from kvorum.node.processes.child import ChildContext, Listener, Serves
+from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.raft.cpu_pressure import CpuPressure
-from kvorum.node.slow_log import SlowLines
+from kvorum.node.slow_log import SlowLog
 from kvorum.node.tls import listening
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.runtime import malloc
-from kvorum.runtime.side_thread import RunAside, SideThread
+from kvorum.runtime.side_thread import RunInThread, SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
-from kvorum.wire.routes import Arrival
+from kvorum.wire.routes import RequestContext
 from kvorum.wire.server import Server
-from kvorum.wire.tls.listener import Refusals, TlsListener
+from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 BACKLOG: Final = 4096
 
@@ -85,10 +85,10 @@ class FrontProcess:
             min_lease_ttl_s=ceil(1.5 * config.election_timeout_s),
             request_timeout_s=config.request_timeout_s,
         )
-        self._leaders = Leaders(child.member_id, config.election_timeout_s)
+        self._leaders = LeaderHistory(child.member_id, config.election_timeout_s)
         self._leader_change_term = 0
-        arrival = Arrival()
-        self.calls = Calls(
+        arrival = RequestContext()
+        self.calls = PendingCalls(
             origin=self._me,
             member=child.member_id,
             incarnation=child.incarnation,
@@ -98,13 +98,13 @@ class FrontProcess:
             now=time.monotonic,
             timeout_s=limits.request_timeout_s,
             late=self._leaders.why_late,
-            slow_calls=SlowCalls(SlowLines(logger.warn, config.warning_unary_request_duration_s)),
+            slow_calls=SlowCallLog(SlowLog(logger.warn, config.warning_unary_request_duration_s)),
             arrival=arrival,
             flush=self._flush,
             give_way=os.sched_yield,
             is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
-        self.states = StateAsks(links.send_control, loop.call_later)
+        self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
         member = self.member
         self.deliveries = Deliveries(
@@ -123,10 +123,10 @@ class FrontProcess:
         member.knows_certificates = config.client_tls is not None and config.client_tls.client_cert_auth
         tokens = member.tokens = tokens_of(config.auth_tokens, self.calls, loop, self._side_thread.run)
         self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
-        passwords = self._password_process.passwords = Passwords(config.bcrypt_cost, self._password_process)
+        passwords = self._password_process.passwords = PasswordQueue(config.bcrypt_cost, self._password_process)
         self._health = health.Health()
-        logins = Logins(self.calls, tokens, passwords)
-        locks = Locks(member, self.watches, self._random_id)
+        logins = Authenticator(self.calls, tokens, passwords)
+        locks = LockService(member, self.watches, self._random_id)
         unary = {
             **kv.unary(member),
             **lease.unary(member, self._random_id, revokes_first=PRIORITY_REQUEST in config.feature_gates),
@@ -142,7 +142,7 @@ class FrontProcess:
         }
         self._handling_times = None
         if config.metrics is MetricsDetail.EXTENSIVE:
-            self._handling_times = HandlingTimes(time.monotonic)
+            self._handling_times = GrpcLatency(time.monotonic)
             unary = self._handling_times.timed(unary)
         self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
@@ -158,9 +158,9 @@ class FrontProcess:
 
             self._traces = Traces(config.tracing, exporter(config.tracing, logger))
             unary, streams = self._traces.unary(unary), self._traces.streams(streams)
-        self._view = MemberPages(child, member, self.states)
+        self._view = LocalMemberView(child, member, self.states)
         checks = HealthChecks(self._view, loop.call_later, limits.request_timeout_s)
-        self._pages = Pages(self._view, checks, self._side_thread.run)
+        self._pages = HttpRoutes(self._view, checks, self._side_thread.run)
         console = None
         if config.enable_console and config.enable_grpc_gateway:
             console = ConsoleService(config, member, self._view, loop.call_later)
@@ -171,22 +171,22 @@ class FrontProcess:
                 unary=unary,
                 streams=streams,
                 call_later=loop.call_later,
-                run_aside=self._side_thread.run,
+                run_in_thread=self._side_thread.run,
                 message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
                 names_are_users=lambda: member.knows_certificates and self.calls.with_users,
             )
-        self._servers: dict[tuple[Serves, bool], Server] = {}
+        self._servers: dict[tuple[ListenerKind, bool], Server] = {}
         for listener in child.listeners:
             serves = listener.serves
             http: MetricsHttp | ClientHttp | None = None
-            if serves is Serves.METRICS:
+            if serves is ListenerKind.METRICS:
                 http = MetricsHttp(self._pages)
-            elif serves is not Serves.GRPC:
+            elif serves is not ListenerKind.GRPC:
                 access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
                 http = ClientHttp(access, self._pages, gateway, console.pages if console else None)
-            has_grpc = serves in (Serves.ALL, Serves.GRPC)
+            has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
             # With TLS Go's HTTP server answers pings there, and counts none (G12).
-            counts_pings = not listener.is_secure or serves is Serves.GRPC
+            counts_pings = not listener.is_secure or serves is ListenerKind.GRPC
             self._servers[serves, listener.is_secure] = Server(
                 unary=unary if has_grpc else {},
                 streams=streams if has_grpc else {},
@@ -196,7 +196,7 @@ class FrontProcess:
                 arrival=arrival,
             )
         self._listeners: list[asyncio.Server | TlsListener] = []
-        self._refusals = Refusals(logger, "rejected connection on client endpoint", time.monotonic)
+        self._refusals = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
         own = Publish(
             member_id=child.member_id,
             name=config.name,
@@ -206,7 +206,7 @@ class FrontProcess:
         self._data_hashes = None
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):
             self._data_hashes = self._check_data()
-        self._announcement = Announcement(
+        self._announcement = Publisher(
             member,
             self.calls,
             own if child.index == 0 else None,
@@ -226,7 +226,7 @@ class FrontProcess:
             return remote_http.ask_hash(url, child.cluster_id, revision, config.peer_tls, config.request_timeout_s)
 
         hashes = MemberHashes(self.member, self.states, ask, self._loop.call_soon_threadsafe, self._logger)
-        checks = DataChecks(self.member, hashes, raises_corrupt(self.member, self._logger), self._logger)
+        checks = CorruptionChecker(self.member, hashes, raises_corrupt(self.member, self._logger), self._logger)
         compactions_s = config.compact_hash_check_time_s if COMPACT_HASH_CHECK in config.feature_gates else None
         checks.start(self._loop.call_later, config.corrupt_check_time_s, compactions_s)
         return hashes
@@ -248,8 +248,8 @@ class FrontProcess:
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(frame)
             elif kind == Kind.DEFRAGMENTING:
-                (is_under_way,) = DEFRAGMENTING.unpack_from(frame.data, HEADER_BYTES)
-                self._health.set_serving(not is_under_way)
+                (is_in_progress,) = DEFRAGMENTING.unpack_from(frame.data, HEADER_BYTES)
+                self._health.set_serving(not is_in_progress)
             elif kind == Kind.BACKUP:
                 self._snapshots.on_answer(frame.data, HEADER_BYTES)
             elif kind == Kind.MEMBERS:
@@ -277,7 +277,7 @@ class FrontProcess:
             for frame in frames:
                 self._on_frame(frame, len(frames) == 1)
             self._flush()
-            if not self.calls.waiting:  # a client that waits may have been woken on this core: see `Pace`
+            if not self.calls.waiting:  # a client that waits may have been woken on this core: see `Batcher`
                 os.sched_yield()
             for frame in frames:
                 links.consume(frame.sender, frame.kind, frame.end - frame.start)
@@ -349,7 +349,7 @@ class FrontProcess:
 
     def _listen(self, *, before_ready: bool) -> None:
         """Those for metrics alone are served from the start: they tell what a member waits for (HT23)."""
-        wanted = [one for one in self._child.listeners if (one.serves is Serves.METRICS) is before_ready]
+        wanted = [one for one in self._child.listeners if (one.serves is ListenerKind.METRICS) is before_ready]
         task = self._loop.create_task(self._open_listeners(wanted))
         task.add_done_callback(partial(self._on_listening, before_ready))
 
@@ -412,10 +412,10 @@ class FrontProcess:
         self._flush()
 
     def _state(self) -> dict[str, Any]:
-        figures: Figures = {
+        figures: MetricValues = {
             **self._pages.figures(),
-            **client_request_figures(self.member.requests_by_version),
-            **stream_failure_figures(self.member.stream_failures),
+            **client_request_metrics(self.member.requests_by_version),
+            **stream_failure_metrics(self.member.stream_failures),
             "etcd_server_request_duration_seconds": self.calls.request_s.snapshot(),
             "etcd_server_proposals_pending": self.calls.waiting_proposals,
             "etcd_server_proposals_failed_total": self.calls.failed,
@@ -433,24 +433,26 @@ class FrontProcess:
             figures["etcd_network_client_grpc_sent_bytes_total"] += self._gateway.traffic.sent_bytes
             routes.append(self._gateway.routes)
         for counts in routes:
-            for name, figure in grpc_figures(counts).items():
+            for name, figure in grpc_metrics(counts).items():
                 figures[name] = add(figures[name], figure) if name in figures else figure
         return {"metrics": figures}
 
 
-def tokens_of(settings: AuthTokens, calls: Calls, loop: asyncio.AbstractEventLoop, run_aside: RunAside) -> Tokens:
+def tokens_of(
+    settings: AuthTokens, calls: PendingCalls, loop: asyncio.AbstractEventLoop, run_in_thread: RunInThread
+) -> Tokens:
     """The tokens that --auth-token asks for."""
     if settings.kind is TokenKind.SIMPLE:
         return MemberTokens(calls, loop.call_later, settings.ttl_s)
     if settings.kind is TokenKind.NONE:
         return NoTokens(calls)
     from kvorum.node.front.auth.jwt_tokens import (  # its library is large, and few have use for it
-        SignedTokens,
+        JwtTokens,
         load_keys,
     )
 
     keys = load_keys(settings)
-    return SignedTokens(settings, keys, calls, call_later=loop.call_later, run_aside=run_aside, unix_s=time.time)
+    return JwtTokens(settings, keys, calls, call_later=loop.call_later, run_in_thread=run_in_thread, unix_s=time.time)
 
 
 def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:

@@ -15,14 +15,14 @@ from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 
 
-class Proposes(Protocol):
-    """Where proposals go (`Calls`)."""
+class ProposalSender(Protocol):
+    """Where proposals go (`PendingCalls`)."""
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None:
         """Logs and executes a request; the sink gets its answer."""
 
 
-class Announcement:
+class Publisher:
     """Proposes until it is done. `own` is None in the other fronts, which only wait for what the log says.
 
     `calls` takes the proposals; `on_published` is called once, `on_ready` once when clients may come.
@@ -31,7 +31,7 @@ class Announcement:
     def __init__(
         self,
         member: Member,
-        calls: Proposes,
+        calls: ProposalSender,
         own: Publish | None,
         *,
         on_published: Callable[[], None],
@@ -73,7 +73,7 @@ class Announcement:
             request = Publish()
             request.CopyFrom(self._own)
             request.version = published_version(request.version)
-            self._calls.propose(Answered(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
+            self._calls.propose(ResultSink(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
         member = self._member
         if self._published and member.cluster_version and member.leader:
             self._ready = True
@@ -87,7 +87,7 @@ class Announcement:
             self.go_on()
 
 
-class Answered:
+class ResultSink:
     """A sink that says whether the request was executed."""
 
     def __init__(self, done: Callable[[bool], None]) -> None:

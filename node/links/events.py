@@ -192,7 +192,7 @@ def decode(data: bytes, at: int = 0) -> Iterator[Revision | Marker | History | G
         at = end
 
 
-class MarkerAsk(NamedTuple):
+class MarkerRequest(NamedTuple):
     """Asks for a MARKER; from it on events are sent, with previous values, as wanted here."""
 
     ask: int
@@ -200,7 +200,7 @@ class MarkerAsk(NamedTuple):
     want_prev: bool
 
 
-class HistoryAsk(NamedTuple):
+class HistoryRequest(NamedTuple):
     """Asks for a HISTORY from revision `start`. `ranges` are (key, range_end) as in requests; None is every key."""
 
     ask: int
@@ -217,9 +217,9 @@ _RANGE: Final = struct.Struct("<II")
 _ALL_KEYS: Final = 0xFFFF
 
 
-def encode_ask(ask: MarkerAsk | HistoryAsk) -> bytes:
+def encode_ask(ask: MarkerRequest | HistoryRequest) -> bytes:
     """The payload of a WATCH_ASK frame."""
-    if isinstance(ask, MarkerAsk):
+    if isinstance(ask, MarkerRequest):
         return _MARKER_ASK.pack(Item.MARKER, *ask)
     *fields, ranges = ask
     parts = [_HISTORY_ASK.pack(Item.HISTORY, *fields, _ALL_KEYS if ranges is None else len(ranges))]
@@ -228,15 +228,15 @@ def encode_ask(ask: MarkerAsk | HistoryAsk) -> bytes:
     return b"".join(parts)
 
 
-def decode_ask(data: bytes, at: int = 0) -> MarkerAsk | HistoryAsk:
+def decode_ask(data: bytes, at: int = 0) -> MarkerRequest | HistoryRequest:
     """Reads the payload of a WATCH_ASK frame, which begins at offset `at`."""
     if data[at] == Item.MARKER:
         _, ask, want_events, want_prev = _MARKER_ASK.unpack_from(data, at)
-        return MarkerAsk(ask, want_events, want_prev)
+        return MarkerRequest(ask, want_events, want_prev)
     kind, ask, start, max_bytes, max_rows, want_prev, count = _HISTORY_ASK.unpack_from(data, at)
     assert kind == Item.HISTORY, f"watch asked for something of kind {kind}"
     if count == _ALL_KEYS:
-        return HistoryAsk(ask, start, max_bytes, max_rows, want_prev, None)
+        return HistoryRequest(ask, start, max_bytes, max_rows, want_prev, None)
     at += _HISTORY_ASK.size
     ranges: list[tuple[bytes, bytes]] = []
     for _ in range(count):
@@ -244,4 +244,4 @@ def decode_ask(data: bytes, at: int = 0) -> MarkerAsk | HistoryAsk:
         at += _RANGE.size
         ranges.append((data[at : at + key_bytes], data[at + key_bytes : at + key_bytes + end_bytes]))
         at += key_bytes + end_bytes
-    return HistoryAsk(ask, start, max_bytes, max_rows, want_prev, tuple(ranges))
+    return HistoryRequest(ask, start, max_bytes, max_rows, want_prev, tuple(ranges))

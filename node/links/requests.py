@@ -70,7 +70,7 @@ class Op(IntEnum):
     DOWNGRADE_VALIDATE = 90
 
 
-class Known(IntEnum):
+class AuthMethod(IntEnum):
     """By what it is known who asks. That decides which changes of the users since then count."""
 
     LOGIN = 1
@@ -173,14 +173,14 @@ def is_urgent(batch: bytes) -> bool:
     return bool(BATCH.unpack_from(batch)[3] & URGENT)
 
 
-def pack_user(name: str, revision: int, known: Known) -> bytes:
+def pack_user(name: str, revision: int, known: AuthMethod) -> bytes:
     """Who asks, as it stands before a request's body."""
     return USER.pack(known, revision) + name.encode()
 
 
 def pack_refused(code: int, text: str) -> bytes:
     """The same of somebody whose token was no good."""
-    return pack_user(text, code, Known.REFUSED)
+    return pack_user(text, code, AuthMethod.REFUSED)
 
 
 def is_user(data: bytes) -> bool:
@@ -194,10 +194,10 @@ def is_user(data: bytes) -> bool:
         data[USER.size :].decode()
     except UnicodeDecodeError:
         return False
-    return bool(known != Known.REFUSED or revision < ELSEWHERE)
+    return bool(known != AuthMethod.REFUSED or revision < ELSEWHERE)
 
 
-OWN: Final = pack_user("", 0, Known.MEMBER)
+OWN: Final = pack_user("", 0, AuthMethod.MEMBER)
 """Who asks when the member does."""
 
 

@@ -15,7 +15,7 @@ States = dict[int, dict[str, Any]]
 TIMEOUT_S: Final = 2.0
 
 
-class StateAsks:
+class StateQueries:
     """Asks under way; `send_control(process, kind, payload)` and `call_later(delay_s, callback)` are the shell's."""
 
     def __init__(

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.node.links.requests import Op
 
-Figures = dict[str, Any]
+MetricValues = dict[str, Any]
 
 
 class Histogram:

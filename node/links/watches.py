@@ -33,7 +33,7 @@ FRAGMENT: Final = 8
 """Flags of a registration. `FRAGMENT` matters to the front alone, and keeps groups apart."""
 
 
-class WatchAsk(IntEnum):
+class WatchCommand(IntEnum):
     """Items of WATCHES."""
 
     CREATE = 1
@@ -65,18 +65,18 @@ class Create(NamedTuple):
 
 _CREATE: Final = struct.Struct("<BBxxQqII")  # item, flags, handle, start, lengths of key and range_end
 _CANCEL: Final = struct.Struct("<BxxxQ")
-ASK: Final = struct.pack("<Bxxx", WatchAsk.ASK)
+ASK: Final = struct.pack("<Bxxx", WatchCommand.ASK)
 
 
 def encode_create(create: Create) -> bytes:
     """A CREATE item."""
     handle, key, range_end, start, flags = create
-    return _CREATE.pack(WatchAsk.CREATE, flags, handle, start, len(key), len(range_end)) + key + range_end
+    return _CREATE.pack(WatchCommand.CREATE, flags, handle, start, len(key), len(range_end)) + key + range_end
 
 
 def encode_cancel(handle: int) -> bytes:
     """A CANCEL item: nothing more is wanted under this handle. It is not answered."""
-    return _CANCEL.pack(WatchAsk.CANCEL, handle)
+    return _CANCEL.pack(WatchCommand.CANCEL, handle)
 
 
 def decode_watches(data: bytes, at: int = 0) -> Iterator[Create | int | None]:
@@ -84,17 +84,17 @@ def decode_watches(data: bytes, at: int = 0) -> Iterator[Create | int | None]:
     total = len(data)
     while at < total:
         item = data[at]
-        if item == WatchAsk.CREATE:
+        if item == WatchCommand.CREATE:
             _, flags, handle, start, key_bytes, end_bytes = _CREATE.unpack_from(data, at)
             at += _CREATE.size
             end = at + key_bytes
             yield Create(handle, data[at:end], data[end : end + end_bytes], start, flags)
             at = end + end_bytes
-        elif item == WatchAsk.CANCEL:
+        elif item == WatchCommand.CANCEL:
             yield _CANCEL.unpack_from(data, at)[1]
             at += _CANCEL.size
         else:
-            assert item == WatchAsk.ASK, f"a front sent an item {item}"
+            assert item == WatchCommand.ASK, f"a front sent an item {item}"
             yield None
             at += len(ASK)
 

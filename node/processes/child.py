@@ -28,7 +28,7 @@ class Role(StrEnum):
     WATCH = "watch"
 
 
-class Serves(StrEnum):
+class ListenerKind(StrEnum):
     """What a listener serves."""
 
     ALL = "grpc+http"
@@ -48,7 +48,7 @@ class Listener:
     """
 
     url: Url
-    serves: Serves
+    serves: ListenerKind
     fd: int
 
     @property

@@ -12,7 +12,7 @@ import uvloop
 
 from kvorum.node.links.link_zmq import Links, LoopReader
 from kvorum.node.processes.child import ChildContext
-from kvorum.runtime.fd_limits import FdWatch
+from kvorum.runtime.fd_limits import FdMonitor
 from kvorum.telemetry.log import Logger
 
 TICK_S: Final = 0.5
@@ -72,7 +72,7 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
     shell = build(fail)
     tick = guarded(shell.tick)
 
-    descriptors = FdWatch(Logger.open(child.config.log))
+    descriptors = FdMonitor(Logger.open(child.config.log))
 
     def on_tick() -> None:
         now_s = time.monotonic()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from kvorum.runtime.lifeline import Word
+from kvorum.runtime.lifeline import ControlMessage
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 UNREADY_MAX: Final = 3
@@ -22,7 +22,7 @@ READY_BACK_OFF_S: Final = 0.2
 
 LIVED_LONG_S: Final = 10.0
 
-FIRST_WORD_LIMIT_S: Final = 30.0
+FIRST_MESSAGE_LIMIT_S: Final = 30.0
 """What a child may take to load its program before it says anything. Several members that start at once on a busy
 machine of two cores have been seen to take 10 s; to kill and start them again makes it worse.
 """
@@ -56,7 +56,7 @@ class Generation:
     """The children of one generation, by name, and what was heard of them."""
 
     def __init__(self, names: Iterable[str], now_s: float, silence_limit_s: float) -> None:
-        self._children = {name: _Child(now_s, max(silence_limit_s, FIRST_WORD_LIMIT_S)) for name in names}
+        self._children = {name: _Child(now_s, max(silence_limit_s, FIRST_MESSAGE_LIMIT_S)) for name in names}
         self._silence_limit_s = silence_limit_s
         self.state = GenerationState.STARTING
         self.failed_child = ""
@@ -64,35 +64,35 @@ class Generation:
         self.reason = ""
         """Why it failed, finished or is to be followed by another, in words for the log."""
 
-    def heard(self, name: str, word: Word, text: str, now_s: float) -> None:
+    def heard(self, name: str, word: ControlMessage, text: str, now_s: float) -> None:
         """A message came from a child that has not ended."""
         child = self._children[name]
         child.heard_s = now_s
         child.busy_s = 0.0
         child.limit_s = self._silence_limit_s
         match word:
-            case Word.BEAT:
+            case ControlMessage.BEAT:
                 pass
-            case Word.READY:
+            case ControlMessage.READY:
                 child.ready = True
                 if self.state is GenerationState.STARTING and all(child.ready for child in self._children.values()):
                     self.state = GenerationState.READY
-            case Word.LONG_BEGIN:
+            case ControlMessage.LONG_BEGIN:
                 child.long_operation = text
-            case Word.LONG_END:
+            case ControlMessage.LONG_END:
                 child.long_operation = ""
-            case Word.FAILED:
+            case ControlMessage.FAILED:
                 child.last_error = text
-            case Word.FATAL:
+            case ControlMessage.FATAL:
                 self.is_fatal = True
                 self.fail(name, text)
-            case Word.FINISHED:
+            case ControlMessage.FINISHED:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):
                     self.state, self.reason = GenerationState.FINISHED, text
-            case Word.RESTART:
+            case ControlMessage.RESTART:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):
                     self.state, self.reason = GenerationState.RESTARTING, text
-            case Word.STOP:
+            case ControlMessage.STOP:
                 raise AssertionError("a child does not say stop")
 
     def ended(self, name: str, exit_status: int | None) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvorum.net.listeners import ListenFailed, bind_tcp, bind_unix, listen_failed, tcp_place
 from kvorum.node.config import Config
-from kvorum.node.processes.child import Listener, Serves
+from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.urls import Url
 
 _Address = tuple[str, int]
@@ -24,18 +24,18 @@ BACKLOG: Final = 4096
 """Connections that wait while no process takes them; the kernel cuts it to net.core.somaxconn."""
 
 
-def wanted(config: Config) -> list[tuple[Url, Serves]]:
+def wanted(config: Config) -> list[tuple[Url, ListenerKind]]:
     """What is to be bound: each URL with what it serves (behaviour HT22-HT24)."""
-    clients = Serves.GRPC if config.listen_client_http_urls else Serves.ALL
+    clients = ListenerKind.GRPC if config.listen_client_http_urls else ListenerKind.ALL
     return [
-        *((url, Serves.PEERS) for url in config.listen_peer_urls),
+        *((url, ListenerKind.PEERS) for url in config.listen_peer_urls),
         *((url, clients) for url in config.listen_client_urls),
-        *((url, Serves.HTTP) for url in config.listen_client_http_urls),
-        *((url, Serves.METRICS) for url in config.listen_metrics_urls),
+        *((url, ListenerKind.HTTP) for url in config.listen_client_http_urls),
+        *((url, ListenerKind.METRICS) for url in config.listen_metrics_urls),
     ]
 
 
-def bind(places: Sequence[tuple[Url, Serves]], reuse_port: bool) -> list[Listener]:
+def bind(places: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[Listener]:
     """Bind all; where an http and an https URL for clients name one place, they share its socket. Raises ListenFailed,
     with nothing left open."""
     listeners: list[Listener] = []
@@ -63,7 +63,7 @@ def bind(places: Sequence[tuple[Url, Serves]], reuse_port: bool) -> list[Listene
 def listen(listeners: Sequence[Listener]) -> None:
     """Let clients' connections come. Raises ListenFailed if another process was faster; the sockets stay open."""
     for listener in listeners:
-        if listener.serves is Serves.PEERS:
+        if listener.serves is ListenerKind.PEERS:
             continue
         sock = socket.socket(fileno=listener.fd)
         try:
@@ -83,9 +83,9 @@ def close(listeners: Sequence[Listener]) -> None:
             Path(listener.url.socket_path).unlink(missing_ok=True)
 
 
-def _may_share(listener: Listener, url: Url, serves: Serves) -> bool:
+def _may_share(listener: Listener, url: Url, serves: ListenerKind) -> bool:
     """Whether connections to both can be told apart by their first byte."""
-    if listener.serves is not serves or serves is Serves.PEERS or listener.url.is_secure == url.is_secure:
+    if listener.serves is not serves or serves is ListenerKind.PEERS or listener.url.is_secure == url.is_secure:
         return False
     return _place(listener.url) == _place(url)
 

@@ -18,15 +18,15 @@ from typing import Final, NamedTuple
 from kvorum.node.config import Config
 from kvorum.node.datadir import holds_database, holds_log
 from kvorum.node.flags.gates import INITIAL_CORRUPT_CHECK
-from kvorum.node.identity import REMOVED, MemberIdentity, founding_bytes
+from kvorum.node.identity import REMOVED, MemberIdentity, bootstrap_bytes
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.processes.child import ChildContext, HeldFile, Listener, Role, Serves, run_child
+from kvorum.node.processes.child import ChildContext, HeldFile, Listener, ListenerKind, Role, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, Restarts
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import raise_fd_limit
 from kvorum.runtime.fork import ForkedProcess
-from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode
+from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode
 from kvorum.runtime.liveness import POLL_S, Activity, AwakeClock
 from kvorum.runtime.socket_dir import SocketDir
 from kvorum.runtime.spawn import STOP_SIGNALS
@@ -47,7 +47,7 @@ STOP_LIMIT_S: Final = 10.0
 INCARNATION_BYTES: Final = 6
 
 
-class Ending(NamedTuple):
+class ExitStatus(NamedTuple):
     """How the member ended: the signal that stopped it, or an exit code and, if it failed, why."""
 
     signal: int | None
@@ -92,9 +92,9 @@ class Supervisor:
     ) -> None:
         self._config = config
         self._identity = identity
-        self._peer_listeners = tuple(listener for listener in listeners if listener.serves is Serves.PEERS)
-        self._client_listeners = tuple(listener for listener in listeners if listener.serves is not Serves.PEERS)
-        self._founding = founding_bytes(identity)
+        self._peer_listeners = tuple(listener for listener in listeners if listener.serves is ListenerKind.PEERS)
+        self._client_listeners = tuple(listener for listener in listeners if listener.serves is not ListenerKind.PEERS)
+        self._founding = bootstrap_bytes(identity)
         self._remotes = tuple(
             (member.id, member.peer_urls) for member in identity.members if member.id != identity.member_id
         )
@@ -114,7 +114,7 @@ class Supervisor:
         self._served = False
         self._awake_s = AwakeClock(time.monotonic)
 
-    def run(self) -> Ending:
+    def run(self) -> ExitStatus:
         """Run the member until it is stopped or given up. Called once, in the process's main thread.
 
         Raises OSError if a run directory cannot be made, and StartFailed if the other members hold other data.
@@ -128,7 +128,7 @@ class Supervisor:
         try:
             if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
                 self._check_data()
-            return self._run_generations() if self._signal is None else Ending(self._signal)
+            return self._run_generations() if self._signal is None else ExitStatus(self._signal)
         finally:
             self._kill_all()
             signal.set_wakeup_fd(wakeup_before)
@@ -155,7 +155,7 @@ class Supervisor:
             self._log.error("checkInitialHashKV failed", error=reason)
             raise StartFailed(reason)
 
-    def _run_generations(self) -> Ending:
+    def _run_generations(self) -> ExitStatus:
         restarts = Restarts()
         number = 0
         while True:
@@ -170,7 +170,7 @@ class Supervisor:
                     self._log.warn("data-dir used by this member must be removed", data_dir=self._config.data_dir)
                 if self._signal is not None or generation.state is GenerationState.FINISHED:
                     self._stop(generation)
-                    return Ending(self._signal)
+                    return ExitStatus(self._signal)
                 lived_s = time.monotonic() - begun_s
             finally:
                 self._kill_all()
@@ -190,9 +190,9 @@ class Supervisor:
                     was_ready=was_ready,
                 )
             if wait_s is None:
-                return Ending(None, 1, f"{generation.failed_child}: {generation.reason}", self._served)
+                return ExitStatus(None, 1, f"{generation.failed_child}: {generation.reason}", self._served)
             if self._wait_for_signal(wait_s):
-                return Ending(self._signal)
+                return ExitStatus(self._signal)
 
     def _start(self, run_dir: SocketDir, now_s: float) -> Generation:
         incarnation = int.from_bytes(os.urandom(INCARNATION_BYTES), "big")
@@ -272,7 +272,7 @@ class Supervisor:
     def _say_ready(self, number: int) -> None:
         self._log.info("all processes of the member are ready", generation=number)
         for listener in self._client_listeners:
-            if listener.serves is Serves.METRICS:
+            if listener.serves is ListenerKind.METRICS:
                 self._log.info("serving metrics", address=str(listener.url))
                 continue
             self._log.info("ready to serve client requests")
@@ -319,9 +319,9 @@ class Supervisor:
                 return
             word, text = decode(packet)
             generation.heard(child.name, word, text, self._awake_s())
-            if word is Word.LONG_BEGIN:
+            if word is ControlMessage.LONG_BEGIN:
                 self._log.info("long operation begins", process=child.name, operation=text)
-            elif word is Word.FAILED:
+            elif word is ControlMessage.FAILED:
                 self._log.warn("a process reports its failure", process=child.name, error=text)
 
     def _take_signals(self) -> None:
@@ -421,7 +421,7 @@ def _release(listeners: Sequence[Listener]) -> None:
 
 def _tell_stop(line: socket.socket) -> None:
     try:
-        line.send(encode(Word.STOP))
+        line.send(encode(ControlMessage.STOP))
     except OSError:
         return  # its end is closed or full of unread words: the limit of the stop takes care of it
 

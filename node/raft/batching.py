@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from kvorum.node.links.requests import batches
-from kvorum.node.raft.proposals import Held, Proposals
+from kvorum.node.raft.proposals import HeldBatch, Proposals
 from kvorum.timers import CallLater, Timer
 
 IN_FLIGHT_S: Final = 0.02
@@ -58,7 +58,7 @@ class Batching:
         self.origins: set[int] = set()
         """The members whose clients wait for the last entry."""
 
-    def on_proposed(self, index: int, proposals: Sequence[Held]) -> None:
+    def on_proposed(self, index: int, proposals: Sequence[HeldBatch]) -> None:
         """The leader appended these proposals, up to entry `index`."""
         self._index = index
         self._proposed_at = self._now()
@@ -108,5 +108,5 @@ class Batching:
         self._wake()
 
 
-def _count(proposals: Iterable[Held]) -> int:
+def _count(proposals: Iterable[HeldBatch]) -> int:
     return sum([batch.size for proposal in proposals for batch in batches(proposal.data)])

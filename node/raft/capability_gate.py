@@ -21,7 +21,7 @@ from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capabili
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, batches, is_urgent, pack_batch
 from kvorum.node.membership import Membership
-from kvorum.node.raft.proposals import Held, Proposals
+from kvorum.node.raft.proposals import HeldBatch, Proposals
 from kvorum.telemetry.log import Logger
 
 PROBED: Final = frozenset({AUTH.name, DOWNGRADE.name, LEASE_CHECKPOINT.name})
@@ -77,7 +77,7 @@ class CapabilityGate:
         if member in self._probes:
             self._probes[member].responded = True
 
-    def update(self, membership: Membership) -> list[Held]:
+    def update(self, membership: Membership) -> list[HeldBatch]:
         """Call at each tick and when members have published. Returns the waiting proposals that may now proceed."""
         now = self._now()
         # A capability that the store already requires cannot be withheld: logins must work while a member is down.
@@ -94,7 +94,7 @@ class CapabilityGate:
                 self._missing.append(_Missing(capability, Status(Code.FAILED_PRECONDITION, message), is_final))
         return self.admit(self._waiting.take(now))
 
-    def admit(self, proposals: list[Held]) -> list[Held]:
+    def admit(self, proposals: list[HeldBatch]) -> list[HeldBatch]:
         """Returns the requests that every member can apply; the others are rejected, or wait for `update`."""
         if not self._missing:
             return proposals

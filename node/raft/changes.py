@@ -28,7 +28,7 @@ HEALTHY_S: Final = 5.0
 CHANGES: Final = frozenset({Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE})
 
 
-class Asked(NamedTuple):
+class ChangeRequest(NamedTuple):
     """One request of a CHANGES frame; `batch` is the bytes that become the context of the logged change."""
 
     origin: int
@@ -38,7 +38,7 @@ class Asked(NamedTuple):
     batch: bytes
 
 
-def asked(payload: bytes, at: int = 0) -> Iterator[Asked]:
+def asked(payload: bytes, at: int = 0) -> Iterator[ChangeRequest]:
     """The requests of a CHANGES frame, whose batches begin at `at`: each is a batch of its own."""
     for batch in batches(payload, at):
         assert batch.size == 1, "a change of members shares its batch"
@@ -47,16 +47,16 @@ def asked(payload: bytes, at: int = 0) -> Iterator[Asked]:
         assert body_at + length == batch.end
         whole = payload[at : batch.end]
         at = batch.end
-        yield Asked(batch.origin, batch.first_sequence, op, payload[body_at : batch.end], whole)
+        yield ChangeRequest(batch.origin, batch.first_sequence, op, payload[body_at : batch.end], whole)
 
 
-def passed_on(payload: bytes) -> Asked | None:
+def passed_on(payload: bytes) -> ChangeRequest | None:
     """What another member passes on for the leader to decide: one promotion. None: the payload is no such thing."""
     ask = _sole(payload)
     return ask if ask is not None and ask.op == Op.MEMBER_PROMOTE else None
 
 
-def _sole(payload: bytes) -> Asked | None:
+def _sole(payload: bytes) -> ChangeRequest | None:
     """One batch of one change; None: the payload, which another member has sent, is no such thing."""
     body_at = BATCH.size + RECORD.size
     if len(payload) < body_at:
@@ -211,7 +211,7 @@ class Transfers:
     """
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[int, float, Asked]] = []  # target, deadline, who asks
+        self._waiting: list[tuple[int, float, ChangeRequest]] = []  # target, deadline, who asks
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -228,7 +228,7 @@ class Transfers:
         self._waiting = [waiting for waiting in self._waiting if waiting[1] > now]
         return [(ask.origin, refused(ask, errors.TIMEOUT_LEADER_TRANSFER)) for ask in late]
 
-    def wait(self, target: int, ask: Asked, deadline: float) -> None:
+    def wait(self, target: int, ask: ChangeRequest, deadline: float) -> None:
         """The transfer to `target` has begun."""
         self._waiting.append((target, deadline, ask))
 
@@ -246,13 +246,13 @@ def transfer_refusal(target: int, member_id: int, leader: int, membership: Membe
     return None
 
 
-def moved(ask: Asked) -> bytes:
+def moved(ask: ChangeRequest) -> bytes:
     """The packed reply: the named member leads (MA24: without a header)."""
     body = MoveLeaderResponse().SerializeToString()
     return REPLY.pack(ask.sequence, len(body), 0) + body
 
 
-def refused(ask: Asked, status: Status) -> bytes:
+def refused(ask: ChangeRequest, status: Status) -> bytes:
     """The packed reply: the call fails with `status`."""
     text = status.message.encode()
     return REPLY.pack(ask.sequence, len(text), status.code) + text

@@ -16,7 +16,7 @@ SEND_BYTES: Final = 1 << 20
 
 _TO_APPLY: Final = (Process.APPLY, Kind.ENTRIES)
 
-LEAST_PATIENCE_S: Final = 0.5
+MIN_TIMEOUT_S: Final = 0.5
 """Apply says how far it is ten times a second at most, so a shorter silence means nothing."""
 
 
@@ -55,7 +55,7 @@ class Delivery:
     def stands_still(self, patience_s: float) -> bool:
         """Whether apply has had something to execute for so long, or a little longer, and has not moved."""
         waited_s = self._now() - self._waited_since
-        return self.executed < self.handed and waited_s >= max(patience_s, LEAST_PATIENCE_S)
+        return self.executed < self.handed and waited_s >= max(patience_s, MIN_TIMEOUT_S)
 
     def hand_out(self, entries: list[Entry]) -> None:
         """The next entries are committed, and on this member's own disk."""

@@ -34,14 +34,14 @@ from kvorum.node.raft.core import (
     Snapshot,
 )
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.forwarding import Forwards
+from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.leadership import Leadership
-from kvorum.node.raft.proposals import Held
+from kvorum.node.raft.proposals import HeldBatch
 from kvorum.node.raft.proposer import Proposer
 from kvorum.node.raft.read_context import ReadContext
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.retention import Retention
-from kvorum.node.raft.stalls import Stalls
+from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.start import check_applied, core_config, election_ticks, force_new_cluster, starting_state
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.log import WriteAheadLog
@@ -142,7 +142,7 @@ class Driver:
             pass_on=lambda leader, ask: self._forwards.pass_on(leader, ask),
         )
         self._delivery = Delivery(links, log, now, indexes)
-        self._stalls = Stalls(
+        self._stalls = StallDetector(
             config,
             self._delivery,
             self._writer,
@@ -152,7 +152,7 @@ class Driver:
             logger,
             ask=lambda member: self._forwards.ask_how_far(member),
         )
-        self._forwards = Forwards(
+        self._forwards = Forwarder(
             member_id,
             incarnation,
             self._fronts,
@@ -185,7 +185,7 @@ class Driver:
         self._node: RawNode | None = None  # until apply said where it stands
         self._working = False
         self._is_scheduled = False
-        self._proposed: list[Held] = []  # for the next `_work`
+        self._proposed: list[HeldBatch] = []  # for the next `_work`
         self._worked_at = 0.0
         self._over = False  # `finish` or `restart` was called
         self._installing = 0  # the index of the snapshot that the core wants in place of everything
@@ -243,13 +243,13 @@ class Driver:
         """What the fronts and apply want proposed, or carried to the leader."""
         if self._over:
             return
-        fresh: list[Held] = []
+        fresh: list[HeldBatch] = []
         done = 0
         now = self._now()
         for frame in frames:
             kind = frame.kind
             if kind == Kind.PROPOSALS:
-                fresh.append(Held(now + self._request_timeout_s, frame.sender, frame.data[HEADER_BYTES:]))
+                fresh.append(HeldBatch(now + self._request_timeout_s, frame.sender, frame.data[HEADER_BYTES:]))
             elif kind == Kind.ANSWERS:
                 self._delivery.pass_on(frame.data, HEADER_BYTES)
                 done += 1
@@ -294,7 +294,7 @@ class Driver:
                     self._logger.warn("dropped a proposal that is none", sender=f"{sender:x}")
                 elif message.entries[0][2] == EntryType.NORMAL:
                     until = self._now() + self._request_timeout_s
-                    self._proposed += [Held(until, 0, entry[3]) for entry in message.entries]
+                    self._proposed += [HeldBatch(until, 0, entry[3]) for entry in message.entries]
                 else:
                     self._members.propose(node, message)
                 continue

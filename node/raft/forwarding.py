@@ -11,7 +11,7 @@ from kvorum.node.links.frames import FORWARD, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import REPLY, Batch, are_replies, batches
 from kvorum.node.raft import changes
-from kvorum.node.raft.changes import Asked
+from kvorum.node.raft.changes import ChangeRequest
 from kvorum.node.raft.core import NOBODY, RawNode
 from kvorum.node.raft.transport import Transport
 from kvorum.telemetry.log import Logger
@@ -27,7 +27,7 @@ EXECUTED: Final = b"e"
 _INDEX: Final = struct.Struct("<Q")
 
 
-class Forwards:
+class Forwarder:
     """`ask` takes a change that another member passed on to this one, which leads. `executed` says how far this
     member's apply is, `on_executed` hears it of another's."""
 
@@ -39,7 +39,7 @@ class Forwards:
         links: Streams,
         transport: Transport,
         logger: Logger,
-        ask: Callable[[RawNode, Asked], None],
+        ask: Callable[[RawNode, ChangeRequest], None],
         executed: Callable[[], int],
         on_executed: Callable[[int, int], None],
     ) -> None:
@@ -84,7 +84,7 @@ class Forwards:
         """Asks another member how far its apply has executed the log."""
         self._transport.forward(member, HOW_FAR)
 
-    def pass_on(self, leader: int, ask: Asked) -> None:
+    def pass_on(self, leader: int, ask: ChangeRequest) -> None:
         """A change that only the leader decides."""
         self._transport.forward(leader, CHANGE + ask.batch)
 
@@ -96,7 +96,7 @@ class Forwards:
         else:
             self._transport.forward(member, REPLIES + payload)
 
-    def answer(self, ask: Asked, reply: bytes) -> None:
+    def answer(self, ask: ChangeRequest, reply: bytes) -> None:
         """Answers a change where it was asked for."""
         batch = next(iter(batches(ask.batch)))
         self.replies(FORWARD.pack(batch.member, batch.incarnation, ask.origin) + reply)

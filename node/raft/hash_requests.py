@@ -22,7 +22,7 @@ ASKS_MAX: Final = 8
 Done = Callable[[PeerHash | Status], None]
 
 
-class HashAsks:
+class HashRequests:
     """Asks under way, by their sequence."""
 
     def __init__(self, links: Links) -> None:

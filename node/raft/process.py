@@ -21,11 +21,11 @@ from kvorum.node.raft.cpu_pressure import CpuPressure
 from kvorum.node.raft.data_check import LogMismatch
 from kvorum.node.raft.disk_watchdog import DiskWatchdog
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.hash_requests import HashAsks
+from kvorum.node.raft.hash_requests import HashRequests
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
-from kvorum.node.raft.snapshots.receiver import LogStanding, SnapshotReceiver
-from kvorum.node.raft.snapshots.sender_pool import SnapshotSending
+from kvorum.node.raft.snapshots.receiver import LogPosition, SnapshotReceiver
+from kvorum.node.raft.snapshots.sender_pool import SenderPool
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
@@ -83,7 +83,7 @@ class LogThreads:
         self._housekeeping.shutdown()
 
 
-class SnapshotPlaces:
+class SnapshotFiles:
     """`ReceivedSnapshots` of the driver."""
 
     def __init__(self, receiver: SnapshotReceiver, snap_path: str) -> None:
@@ -135,13 +135,13 @@ class RaftProcess:
             identity=identity,
             snap_path=child.config.snap_path,
             removed=lambda: self._transport.removed,
-            standing=lambda: LogStanding(*self.driver.standing),
+            standing=lambda: LogPosition(*self.driver.standing),
             on_received=lambda message: self.driver.on_snapshot_received(message),
-            run_aside=self._snapshot_thread,
+            run_in_thread=self._snapshot_thread,
             now=time.monotonic,
             logger=logger,
         )
-        self._sending = SnapshotSending(
+        self._sending = SenderPool(
             identity=identity,
             tls=tls,
             urls=lambda member: self._transport.urls_of(member),
@@ -149,7 +149,7 @@ class RaftProcess:
             log=child.config.log,
             logger=logger,
         )
-        self._hash_asks = HashAsks(links)
+        self._hash_asks = HashRequests(links)
         self._transport = PeerTransport(
             identity=identity,
             listeners=child.listeners,
@@ -170,7 +170,7 @@ class RaftProcess:
             remotes=dict(child.remotes),
             links=links,
             log=log,
-            received=SnapshotPlaces(self._receiver, child.config.snap_path),
+            received=SnapshotFiles(self._receiver, child.config.snap_path),
             disk=self._threads,
             transport=self._transport,
             now=time.monotonic,

@@ -17,7 +17,7 @@ MAX_HELD_BYTES: Final = 64 << 20
 """What waits for a leader; beyond it proposals are refused."""
 
 
-class Held(NamedTuple):
+class HeldBatch(NamedTuple):
     """A batch of requests. `sender`: the process of this member that asked, 0 for another member."""
 
     until: float
@@ -29,16 +29,16 @@ class Proposals:
     """Batches that wait, oldest first."""
 
     def __init__(self) -> None:
-        self._held: deque[Held] = deque()
+        self._held: deque[HeldBatch] = deque()
         self.held_bytes = 0
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def __iter__(self) -> Iterator[Held]:
+    def __iter__(self) -> Iterator[HeldBatch]:
         return iter(self._held)
 
-    def hold(self, batch: Held) -> bool:
+    def hold(self, batch: HeldBatch) -> bool:
         """Keeps a batch; False when too much waits already."""
         if self.held_bytes >= MAX_HELD_BYTES:
             return False
@@ -51,7 +51,7 @@ class Proposals:
         self._held = deque([batch for batch in self._held if batch.sender != sender])
         self.held_bytes = sum([len(batch.data) for batch in self._held])
 
-    def take(self, now: float) -> list[Held]:
+    def take(self, now: float) -> list[HeldBatch]:
         """Everything that waits and is not too old: whoever waited longer was told that its time is over."""
         batches = [batch for batch in self._held if batch.until > now]
         self._held.clear()

@@ -12,7 +12,7 @@ from kvorum.node.links.requests import BATCH, RECORD, Op, batches, is_urgent
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NOBODY, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.proposals import Held, Proposals, entries_of
+from kvorum.node.raft.proposals import HeldBatch, Proposals, entries_of
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.writer import LogWriter
@@ -84,7 +84,7 @@ class Proposer:
         """The leader's commit index has advanced."""
         self._batching.on_commit(commit, self._held)
 
-    def propose(self, node: RawNode | None, fresh: list[Held], *, ahead: bool = False) -> bool:
+    def propose(self, node: RawNode | None, fresh: list[HeldBatch], *, ahead: bool = False) -> bool:
         """Proposes what waited and `fresh`, in this order, or lets it wait. Returns whether all of it is committed
         already, by a sole voter, so that the core wants nothing done for it.
 
@@ -119,7 +119,7 @@ class Proposer:
             node.leads
             # With others there what finds no room is proposed once: if they take it, one of them should lead.
             and (self._writer.stalled or node.is_singleton())
-            and not self._writer.room_for(sum(map(len, data)) + ENTRY_ROOM_BYTES * len(data))
+            and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_ROOM_BYTES * len(data))
         ):
             self._refuse(fresh, errors.NO_SPACE)
             return False
@@ -132,7 +132,7 @@ class Proposer:
                 self._batching.on_proposed(node.last_index, fresh)
         return False
 
-    def _commit_alone(self, node: RawNode, entries: list[Entry], proposed: Sequence[Held], *, ahead: bool) -> None:
+    def _commit_alone(self, node: RawNode, entries: list[Entry], proposed: Sequence[HeldBatch], *, ahead: bool) -> None:
         is_small = len(proposed) == 1 and len(proposed[0].data) <= AHEAD_BYTES
         is_ahead = ahead and is_small and self._writer.syncs_fast
         try:
@@ -150,12 +150,12 @@ class Proposer:
         else:
             delivery.hand_out(entries)
 
-    def _hold(self, batches_: Sequence[Held]) -> None:
+    def _hold(self, batches_: Sequence[HeldBatch]) -> None:
         for batch in batches_:
             if not self._held.hold(batch):
                 self._refuse([batch], errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _refuse(self, refused: Sequence[Held], status: Status) -> None:
+    def _refuse(self, refused: Sequence[HeldBatch], status: Status) -> None:
         """Answers proposals that were not logged.
 
         Those of other members are dropped: their fronts end them by the request timeout.
@@ -166,6 +166,6 @@ class Proposer:
                     self._answer_refused(held.sender, batch.first_sequence, batch.size, status)
 
 
-def _is_leader_only(batch: Held) -> bool:
+def _is_leader_only(batch: HeldBatch) -> bool:
     """Apply decides revokes, checkpoints and compactions as the leader; only an alarm may be forwarded to another."""
     return batch.sender == Process.APPLY and RECORD.unpack_from(batch.data, BATCH.size)[1] != Op.ALARM

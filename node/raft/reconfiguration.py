@@ -14,10 +14,10 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.config import Config
 from kvorum.node.links.requests import Op
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.membership import Membership
 from kvorum.node.raft import changes
-from kvorum.node.raft.changes import Asked, Conditions, Transfers
+from kvorum.node.raft.changes import ChangeRequest, Conditions, Transfers
 from kvorum.node.raft.core import (
     NOBODY,
     ChangeType,
@@ -44,7 +44,7 @@ REMOVED_STAYS_S: Final = 1.0
 MAX_QUEUE: Final = 100
 """Changes that wait at a leader; beyond it they are dropped."""
 
-Reply = Callable[[Asked, bytes], None]
+Reply = Callable[[ChangeRequest, bytes], None]
 """Takes a packed reply to where the change was asked for."""
 
 
@@ -65,7 +65,7 @@ class Reconfiguration:
         now: Callable[[], float],
         logger: Logger,
         answer: Reply,
-        pass_on: Callable[[int, Asked], None],
+        pass_on: Callable[[int, ChangeRequest], None],
     ) -> None:
         self._id = member_id
         self._strict = config.strict_reconfig_check
@@ -195,7 +195,7 @@ class Reconfiguration:
 
     # what is asked for
 
-    def ask(self, node: RawNode, ask: Asked) -> None:
+    def ask(self, node: RawNode, ask: ChangeRequest) -> None:
         """A front of this member, or of another one that passes it on, wants the members or the leader changed."""
         if ask.op == Op.MOVE_LEADER:
             self._move_leader(node, ask)
@@ -212,7 +212,7 @@ class Reconfiguration:
             else:
                 self._propose(node, ask)
 
-    def _refuse(self, ask: Asked, status: Status) -> None:
+    def _refuse(self, ask: ChangeRequest, status: Status) -> None:
         self._answer(ask, changes.refused(ask, status))
 
     def _count_promotion(self, refusal: Status | None) -> None:
@@ -221,7 +221,7 @@ class Reconfiguration:
         else:
             self._not_promoted[refusal.message] = self._not_promoted.get(refusal.message, 0) + 1
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What is published of members and of changes of them."""
         return {
             "etcd_server_is_learner": int(self.is_learner),
@@ -245,7 +245,7 @@ class Reconfiguration:
             strict=self._strict,
         )
 
-    def _propose(self, node: RawNode, ask: Asked) -> None:
+    def _propose(self, node: RawNode, ask: ChangeRequest) -> None:
         change = changes.conf_change(ask.op, MemberChange.FromString(ask.body), ask.batch)
         message = Message(
             MessageType.PROP, sender=self._id, entries=[(0, 0, EntryType.CONF_CHANGE, encode_change(change))]
@@ -290,7 +290,7 @@ class Reconfiguration:
     def _may_change(self, node: RawNode) -> bool:
         return not self._leadership.granted and node.may_change and node.lead_transferee == NOBODY
 
-    def _move_leader(self, node: RawNode, ask: Asked) -> None:
+    def _move_leader(self, node: RawNode, ask: ChangeRequest) -> None:
         target = MoveLeaderRequest.FromString(ask.body).targetID
         refusal = changes.transfer_refusal(target, self._id, node.lead, self.membership)
         if refusal is not None:

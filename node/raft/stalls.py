@@ -20,7 +20,7 @@ from kvorum.node.raft.writer import LogWriter
 from kvorum.telemetry.log import Logger
 
 
-class Stalls:
+class StallDetector:
     """`ask` asks another member how far its apply is; `on_executed` takes the answers."""
 
     def __init__(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.raft.core import Message
 
 
@@ -50,5 +50,5 @@ class Transport(Protocol):
     def connected_since(self, member: int) -> float | None:
         """The time (monotonic seconds) since when messages to `member` have left without a break; None: they do not."""
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What is published of the connections to the other members; see `kvorum.node.links.stats`."""

@@ -90,7 +90,7 @@ class LogWriter:
         self._snapshot_fsync_s = stats.histogram("etcd_snap_fsync_duration_seconds")
         self._snapshot_s = stats.histogram("etcd_debugging_snap_save_total_duration_seconds")
 
-    def figures(self) -> stats.Figures:
+    def figures(self) -> stats.MetricValues:
         """What is published of the log's disk."""
         self._note_sync()
         return {
@@ -107,7 +107,7 @@ class LogWriter:
         """There is no room for the log."""
         return bool(self._work)
 
-    def room_for(self, size_bytes: int) -> bool:
+    def has_space_for(self, size_bytes: int) -> bool:
         """Whether so much can be written, if need be in a new segment, which is made here then."""
         if self._work:
             return False

@@ -18,31 +18,31 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, Logger
 
 
-class Patience(NamedTuple):
+class RemoteOptions(NamedTuple):
     """How long each member that is asked may take, and how the log tells of one that does not answer."""
 
     timeout_s: float
     silence: Level
 
 
-FOUNDER: Final = Patience(1.0, Level.DEBUG)
+FOUNDER: Final = RemoteOptions(1.0, Level.DEBUG)
 """Is the cluster there already? Most often none of the others runs yet."""
 
-JOINER: Final = Patience(10.0, Level.WARN)
+JOINER: Final = RemoteOptions(10.0, Level.WARN)
 """Which cluster is to be joined? The first that answers is enough."""
 
 
-class Outside(NamedTuple):
+class RemoteLookups(NamedTuple):
     """What the start of a member asks of other machines."""
 
-    ask: Callable[[Sequence[str], Patience], RemoteCluster | None]
+    ask: Callable[[Sequence[str], RemoteOptions], RemoteCluster | None]
     """The members on these peer URLs, one after the other (`remote_http.ask`)."""
     resolve: Resolve
     discover: Callable[[], Members]
     """The first members by SRV records, or as they have registered at another cluster; raises StartFailed."""
 
 
-def identify(config: Config, outside: Outside, log: Logger) -> MemberIdentity:
+def identify(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdentity:
     """Who the member is: as its data directory says, else as the flags make it, which is then written there.
 
     Raises StartFailed and DataDirError.
@@ -66,7 +66,7 @@ def identify(config: Config, outside: Outside, log: Logger) -> MemberIdentity:
     return identity
 
 
-def _first_identity(config: Config, outside: Outside, log: Logger) -> MemberIdentity:
+def _first_identity(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdentity:
     name, token = config.name, config.initial_cluster_token
     founds = config.initial_cluster_state is ClusterState.NEW
     cluster: Members = dict(config.initial_cluster)
@@ -98,7 +98,7 @@ def _first_identity(config: Config, outside: Outside, log: Logger) -> MemberIden
     return identity
 
 
-def _check_not_founded(identity: MemberIdentity, outside: Outside, log: Logger) -> None:
+def _check_not_founded(identity: MemberIdentity, outside: RemoteLookups, log: Logger) -> None:
     others = sorted(url for member in identity.members if member.id != identity.member_id for url in member.peer_urls)
     remote = outside.ask(others, FOUNDER)
     if remote is None:

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from kvorum import errors, methods
 from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
 from kvorum.client.transport.replies import read_as
-from kvorum.client.transport.upstream import Dialing, Upstream, encode
+from kvorum.client.transport.upstream import DialOptions, Upstream, encode
 from kvorum.errors import Code
 from kvorum.node.config import Discovery
 from kvorum.node.start.registry import Registered, join
@@ -129,7 +129,7 @@ def _text(value: bytes) -> str:
     return value.decode("utf-8", "replace").strip()
 
 
-def _dialing(discovery: Discovery) -> Dialing:
+def _dialing(discovery: Discovery) -> DialOptions:
     limits = ClientLimits(
         connect_timeout_s=discovery.dial_timeout_s,
         keepalive_interval_s=discovery.keepalive_time_s,
@@ -142,4 +142,4 @@ def _dialing(discovery: Discovery) -> Dialing:
         verify=not discovery.insecure_skip_tls_verify,
     )
     asked_for = bool(discovery.cert_file or discovery.ca_file) or not discovery.insecure_transport
-    return Dialing(limits, tls if asked_for else None, tls)
+    return DialOptions(limits, tls if asked_for else None, tls)

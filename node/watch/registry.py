@@ -25,9 +25,9 @@ from sortedcontainers import SortedDict
 from kvorum.node.links.events import (
     Gap,
     History,
-    HistoryAsk,
+    HistoryRequest,
     Marker,
-    MarkerAsk,
+    MarkerRequest,
     Revision,
     RevisionChanges,
     decode,
@@ -404,7 +404,7 @@ class Registry:
         self._next_ask += 1
         self._ask(
             encode_ask(
-                HistoryAsk(
+                HistoryRequest(
                     ask=self._history_ask,
                     start=lane.next_position(),
                     max_bytes=SLICE_BYTES,
@@ -432,4 +432,4 @@ class Registry:
         self._asked, self._unasked = self._unasked, []
         self._marker_ask = self._next_ask
         self._next_ask += 1
-        self._ask(encode_ask(MarkerAsk(self._marker_ask, want_events, want_prev)))
+        self._ask(encode_ask(MarkerRequest(self._marker_ask, want_events, want_prev)))

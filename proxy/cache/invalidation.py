@@ -76,7 +76,7 @@ def linearizable(request: bytes) -> bytes:
     return parsed.SerializeToString()
 
 
-class Learner:
+class Invalidator:
     """Tells the cache what calls have shown. Until somebody reads serializably that is the revision alone."""
 
     def __init__(self, cache: RangeCache) -> None:
@@ -254,23 +254,23 @@ class Learner:
         self.cache.lost_sight(asked.key, asked.range_end)
 
 
-LESSONS: Final[dict[str, Callable[[Learner, bytes, bytes, int], None]]] = {
-    paths.PUT: Learner.put,
-    paths.DELETE_RANGE: Learner.delete_range,
-    paths.TXN: Learner.txn,
-    paths.COMPACT: Learner.compact,
-    paths.LEASE_REVOKE: Learner.revoke,
-    paths.LOCK: Learner.lock,
-    paths.UNLOCK: Learner.unlock,
-    paths.CAMPAIGN: Learner.campaign,
-    paths.PROCLAIM: Learner.proclaim,
-    paths.RESIGN: Learner.resign,
-    **dict.fromkeys(paths.PERMISSION_CHANGES, Learner.permissions),
+LESSONS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
+    paths.PUT: Invalidator.put,
+    paths.DELETE_RANGE: Invalidator.delete_range,
+    paths.TXN: Invalidator.txn,
+    paths.COMPACT: Invalidator.compact,
+    paths.LEASE_REVOKE: Invalidator.revoke,
+    paths.LOCK: Invalidator.lock,
+    paths.UNLOCK: Invalidator.unlock,
+    paths.CAMPAIGN: Invalidator.campaign,
+    paths.PROCLAIM: Invalidator.proclaim,
+    paths.RESIGN: Invalidator.resign,
+    **dict.fromkeys(paths.PERMISSION_CHANGES, Invalidator.permissions),
 }
 """What the cache is told of the answers to calls, by path: (request, reply, revision)."""
 
-LOSSES: Final[dict[str, Callable[[Learner, bytes], None]]] = {
-    paths.PUT: Learner.lost_put,
-    paths.DELETE_RANGE: Learner.lost_delete,
+LOSSES: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
+    paths.PUT: Invalidator.lost_put,
+    paths.DELETE_RANGE: Invalidator.lost_delete,
 }
 """What is no longer known after a write that may have been done; for the others that is everything."""

@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final
 
-from kvorum.proxy.cache.shared import Shared
+from kvorum.proxy.cache.shared import SharedInvalidations
 from kvorum.ranges import covers, overlap
 
 CACHE_BYTES: Final = 64 << 20
@@ -48,7 +48,7 @@ EntryKey = tuple[bytes, bytes]
 """Namespace, and the request as it came."""
 
 
-class KeptReply:
+class CachedReply:
     """A kept reply."""
 
     __slots__ = (
@@ -91,17 +91,17 @@ class KeptReply:
 class RangeCache:
     """The entries of one worker. Ranges are as requests give them: an empty end is one key, a zero byte no end."""
 
-    def __init__(self, size_bytes: int = CACHE_BYTES, shared: Shared | None = None) -> None:
+    def __init__(self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None) -> None:
         """`shared` is what the other workers of this proxy know; None: there are none."""
         self._bound_bytes = size_bytes
         self._shared = shared
         self._cleared = 0
-        self._entries: OrderedDict[EntryKey, KeptReply] = OrderedDict()
+        self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
         # Entries of the latest state, by what they cover.
-        self._keys: dict[bytes, list[KeptReply]] = {}
-        self._prefixes: dict[bytes, list[KeptReply]] = {}
+        self._keys: dict[bytes, list[CachedReply]] = {}
+        self._prefixes: dict[bytes, list[CachedReply]] = {}
         self._prefix_lengths: dict[int, int] = {}
-        self._odd: dict[EntryKey, KeptReply] = {}
+        self._odd: dict[EntryKey, CachedReply] = {}
         # (start, end) -> (revision, number), the oldest note first.
         self._notes: OrderedDict[tuple[bytes, bytes], tuple[int, int]] = OrderedDict()
         self._noted = 0
@@ -176,7 +176,7 @@ class RangeCache:
         old = entries.get(key)
         if old is not None:
             self._drop(old)
-        entry = KeptReply(key, start, end, revision, reply, at_revision, now + MAX_AGE_S, self._noted)
+        entry = CachedReply(key, start, end, revision, reply, at_revision, now + MAX_AGE_S, self._noted)
         entries[key] = entry
         self.size_bytes += entry.size
         if not at_revision:
@@ -280,7 +280,7 @@ class RangeCache:
         self._noted += 1
         notes[place] = (revision, self._noted)
 
-    def _holds(self, entry: KeptReply) -> bool:
+    def _holds(self, entry: CachedReply) -> bool:
         """Whether an entry still holds, in view of the notes since it was last looked at."""
         if entry.at_revision:
             if entry.at_revision < self._compacted:
@@ -296,7 +296,7 @@ class RangeCache:
         entry.looked_at = self._noted
         return True
 
-    def _holds_elsewhere(self, entry: KeptReply, shared: Shared) -> bool:
+    def _holds_elsewhere(self, entry: CachedReply, shared: SharedInvalidations) -> bool:
         """Whether an entry holds in view of what the other workers know."""
         if shared.cleared != self._cleared:
             self._cleared = shared.cleared
@@ -306,11 +306,11 @@ class RangeCache:
             return entry.at_revision >= shared.compacted
         return entry.revision >= (shared.any if entry.end else shared.key(entry.start))
 
-    def _drop_older(self, entries: Iterable[KeptReply], since: int) -> None:
+    def _drop_older(self, entries: Iterable[CachedReply], since: int) -> None:
         for entry in [entry for entry in entries if entry.revision < since]:
             self._drop(entry)
 
-    def _index(self, entry: KeptReply) -> None:
+    def _index(self, entry: CachedReply) -> None:
         if not entry.end:
             self._keys.setdefault(entry.start, []).append(entry)
         elif is_prefix(entry.start, entry.end):
@@ -325,7 +325,7 @@ class RangeCache:
                 self._drop(next(iter(self._odd.values())))
             self._odd[entry.key] = entry
 
-    def _drop(self, entry: KeptReply) -> None:
+    def _drop(self, entry: CachedReply) -> None:
         del self._entries[entry.key]
         self.size_bytes -= entry.size
         if entry.at_revision:

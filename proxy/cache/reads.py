@@ -6,16 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
-from kvorum.proxy.cache.invalidation import LESSONS, Learner, header_revision, is_serializable, linearizable
+from kvorum.proxy.cache.invalidation import LESSONS, Invalidator, header_revision, is_serializable, linearizable
 from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
-from kvorum.proxy.namespaces.range_chunks import ReplyPieces
-from kvorum.proxy.namespaces.response_filter import Later, Passage
+from kvorum.proxy.namespaces.range_chunks import RangeChunks
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.wire import grpc
 from kvorum.wire.calls import CANCELLED_TEXT, CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.head import Head
@@ -26,10 +26,10 @@ from kvorum.wire.server_connection import ServerConnection
 _LEARNT_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
 
 
-class LearningUpstream:
+class InvalidatingUpstream:
     """An upstream whose answers the cache is told of. Ranges are not: they are told of where they are kept."""
 
-    def __init__(self, upstream: Way, learner: Learner) -> None:
+    def __init__(self, upstream: Transport, learner: Invalidator) -> None:
         self._upstream = upstream
         self._learner = learner
 
@@ -71,7 +71,7 @@ class LearningUpstream:
 class _Learning:
     """The handler of a call that has its replies on a stream."""
 
-    def __init__(self, learner: Learner, path: str, handler: CallHandler) -> None:
+    def __init__(self, learner: Invalidator, path: str, handler: CallHandler) -> None:
         self._learner = learner
         self._path = path
         self._handler = handler
@@ -91,7 +91,7 @@ class _Learning:
 class _Watching:
     """The handler of a watch stream."""
 
-    def __init__(self, learner: Learner, handler: CallHandler) -> None:
+    def __init__(self, learner: Invalidator, handler: CallHandler) -> None:
         self._learner = learner
         self._handler = handler
         self.on_writable = handler.on_writable
@@ -124,7 +124,7 @@ class CachedReads:
         self,
         reads: LargeReads,
         callers: Callers,
-        learner: Learner,
+        learner: Invalidator,
         *,
         ordered: bool,
         owned: Callable[[bytes], bytes | None] | None = None,
@@ -152,7 +152,7 @@ class CachedReads:
         except ApiError as error:
             connection.fail(stream_id, *error.status)
             return
-        except Later as later:
+        except AdmissionPending as later:
             later.join(calls.again(self._handle, connection, stream_id, head, message), len(message))
             return
         serializable = False
@@ -184,28 +184,28 @@ class _Range(BudgetedCall):
     __slots__ = ("learner", "message", "pieces", "seen")
 
     path = RANGE
-    learner: Learner
+    learner: Invalidator
     message: bytes
     """The request as the client sent it."""
     seen: int
     """A reply with a lower revision is stale."""
-    pieces: ReplyPieces | None
+    pieces: RangeChunks | None
 
     def receive_pieces(self, size_bytes: int) -> Callable[[bytes | memoryview], None]:
         """See PIECEWISE_BYTES."""
         self._remember(size_bytes)
         self._has_slot = self._has_slot or self._reads.budget.acquire(self._client, self._connection)
-        self.pieces = ReplyPieces(self._passage)
+        self.pieces = RangeChunks(self._response_filter)
         return self._consume
 
     def _consume(self, data: bytes | memoryview) -> None:
         if not self._has_slot:
-            raise grpc.MessageFault(Code.CANCELLED, CANCELLED_TEXT)
+            raise grpc.MessageError(Code.CANCELLED, CANCELLED_TEXT)
         assert self.pieces is not None
         try:
             self.pieces.feed(data)
         except ApiError as error:
-            raise grpc.MessageFault(Code(error.status.code), error.status.message) from None
+            raise grpc.MessageError(Code(error.status.code), error.status.message) from None
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         if self.pieces is not None:
@@ -232,13 +232,13 @@ class _Range(BudgetedCall):
         if code:
             self.learner.on_failure(RANGE, self._request, code, text)
         caller, connection = self._caller, self._connection
-        shown = _show(connection, self._stream_id, self._passage, code, text, reply)
+        shown = _show(connection, self._stream_id, self._response_filter, code, text, reply)
         if shown is not None:
             self.learner.on_range(
                 caller.prefix, self.message, self._request, reply, shown, connection.now, is_for_all=is_anybody(caller)
             )
 
-    def _on_pieces(self, received: ReplyPieces) -> None:
+    def _on_pieces(self, received: RangeChunks) -> None:
         try:
             pieces = received.finish()
         except ApiError as error:
@@ -248,8 +248,8 @@ class _Range(BudgetedCall):
             self._send_linearizable()
             return
         caller, connection, stream_id = self._caller, self._connection, self._stream_id
-        if self._passage is not None:
-            self._passage.end(0)
+        if self._response_filter is not None:
+            self._response_filter.end(0)
         size_bytes = sum(map(len, pieces))
         if connection_of(connection) is not None and connection.begin_reply(stream_id, size_bytes):
             for number, piece in enumerate(pieces, 1):
@@ -265,7 +265,7 @@ class _Range(BudgetedCall):
 
 
 def _show(
-    connection: ServerConnection, stream_id: int, passage: Passage | None, code: int, text: str, reply: bytes
+    connection: ServerConnection, stream_id: int, passage: ResponseFilter | None, code: int, text: str, reply: bytes
 ) -> bytes | None:
     """Answers the client; the reply that it gets, or None for an error."""
     if passage is not None:

@@ -29,7 +29,7 @@ PLACES: Final = 1 << 16
 REGION_BYTES: Final = 8 * (_KEYS + PLACES)
 
 
-class Shared:
+class SharedInvalidations:
     """The regions of all workers, as seen by one of them."""
 
     def __init__(self, regions: list[memoryview], index: int) -> None:
@@ -81,7 +81,7 @@ class Shared:
             own[place] = revision
 
 
-def open_shared(path: Path, index: int, count: int) -> Shared:
+def open_shared(path: Path, index: int, count: int) -> SharedInvalidations:
     """Maps the file that the workers 0 to `count` - 1 share; whoever is first makes it. Raises OSError."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -90,4 +90,4 @@ def open_shared(path: Path, index: int, count: int) -> Shared:
     finally:
         os.close(descriptor)
     regions = [mapped[at : at + REGION_BYTES].cast("Q") for at in range(0, count * REGION_BYTES, REGION_BYTES)]
-    return Shared(regions, index)
+    return SharedInvalidations(regions, index)

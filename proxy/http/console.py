@@ -12,7 +12,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum import errors
-from kvorum.console.files import GUARDS, NO_STORE, ROOT, Served, send_file
+from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, send_file
 from kvorum.errors import ApiError, Code, Status
 from kvorum.json.call import JsonHead, metadata_of, refuse
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
@@ -21,8 +21,8 @@ from kvorum.net.http_paths import redirect
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.http.json_calls import CALL, JsonConnection
-from kvorum.proxy.http.routes import Pages
-from kvorum.proxy.metrics import Figures
+from kvorum.proxy.http.routes import HttpRoutes
+from kvorum.proxy.metrics import MetricValues
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler
@@ -40,11 +40,11 @@ FROM_ELSEWHERE: Final = "a page of another site asks: its address is not the one
 class ConsoleHttp:
     """HTTP on the client port: the console, `gateway`, and the other pages, which `pages` serves."""
 
-    def __init__(self, pages: Pages, gateway: JsonGateway, use: Use, *, has_tenants: bool) -> None:
+    def __init__(self, pages: HttpRoutes, gateway: JsonGateway, use: UsageEndpoint, *, has_tenants: bool) -> None:
         self._pages = pages
         self._gateway = gateway
         self._use = use
-        self._served = Served.TO_TENANTS if has_tenants else Served.BY_PROXY
+        self._served = ServerKind.TO_TENANTS if has_tenants else ServerKind.BY_PROXY
 
     def handle(self, exchange: Exchange) -> None:
         """Serve one request."""
@@ -67,7 +67,7 @@ class ConsoleHttp:
             send_file(request, self._served)
 
 
-class Use:
+class UsageEndpoint:
     """Tells callers what they use. `range_` is the proxy's own handler: whoever it refuses is told nothing.
 
     `figures` gives those of all workers; `spawn` runs a coroutine; `now` is the loop's clock.
@@ -77,7 +77,7 @@ class Use:
         self,
         callers: Callers,
         range_: UnaryHandler,
-        figures: Callable[[], Awaitable[Figures]],
+        figures: Callable[[], Awaitable[MetricValues]],
         spawn: Callable[[Awaitable[None]], object],
         now: Callable[[], float],
     ) -> None:
@@ -119,7 +119,7 @@ class Use:
 class _Counting:
     """Takes the answer to the count of the caller's keys."""
 
-    def __init__(self, use: Use, request: Request, head: Any) -> None:
+    def __init__(self, use: UsageEndpoint, request: Request, head: Any) -> None:
         self._use = use
         self._request = request
         self._head = head
@@ -134,7 +134,7 @@ class _Counting:
             refuse(self._request, code, text)
 
 
-def use_of_tenant(tenant: Tenant, figures: Figures) -> dict[str, Any]:
+def use_of_tenant(tenant: Tenant, figures: MetricValues) -> dict[str, Any]:
     """What one tenant uses in all workers, and may use; nothing of others."""
 
     def own(name: str) -> int | None:
@@ -158,7 +158,7 @@ def use_of_tenant(tenant: Tenant, figures: Figures) -> dict[str, Any]:
     }
 
 
-def use_of_proxy(figures: Figures) -> dict[str, Any]:
+def use_of_proxy(figures: MetricValues) -> dict[str, Any]:
     """What a proxy without tenants does for all its clients."""
     return {
         "tenant": None,

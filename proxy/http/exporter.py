@@ -14,15 +14,15 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
 
-from kvorum.proxy.metrics import SERIES, Figures
-from kvorum.telemetry.prometheus import ReadableProcess, page_of
+from kvorum.proxy.metrics import SERIES, MetricValues
+from kvorum.telemetry.prometheus import TolerantProcessCollector, page_of
 
 
-class FiguresCollector(Collector):
+class ProxyCollector(Collector):
     """One family per series that has a figure."""
 
     def __init__(self) -> None:
-        self.figures: Figures = {}
+        self.figures: MetricValues = {}
 
     def collect(self) -> Iterator[Metric]:
         """The families."""
@@ -38,14 +38,14 @@ class FiguresCollector(Collector):
             yield metric
 
 
-_COLLECTOR: Final = FiguresCollector()
+_COLLECTOR: Final = ProxyCollector()
 _REGISTRY: Final = CollectorRegistry()
 _REGISTRY.register(_COLLECTOR)
 PlatformCollector(_REGISTRY)
-ReadableProcess(registry=_REGISTRY)
+TolerantProcessCollector(registry=_REGISTRY)
 
 
-def render(figures: Figures) -> bytes:
+def render(figures: MetricValues) -> bytes:
     """The page in the text format 0.0.4, with what the platform says of this process. One call at a time."""
     unknown = figures.keys() - SERIES.keys()
     assert not unknown, f"figures without a series: {unknown}"

@@ -21,7 +21,7 @@ METRICS: Final = (b"Content-Type", b"text/plain; version=0.0.4")
 HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
-class Pages:
+class HttpRoutes:
     """Serves the pages. `spawn` runs a coroutine; `own_metrics` gives the page /proxy/metrics."""
 
     def __init__(

@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
@@ -295,7 +295,7 @@ class KeepAliveService:
 
     def __init__(
         self,
-        upstream: Way,
+        upstream: Transport,
         callers: Callers,
         *,
         now: Callable[[], float],

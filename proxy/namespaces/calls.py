@@ -51,7 +51,7 @@ Look = Callable[[Any], None]
 """Is shown a request as it goes to the server, under whole names; may raise ApiError."""
 
 
-class Outwards(Protocol):
+class MethodRewrite(Protocol):
     """How the calls of one method leave a namespace."""
 
     def __call__(
@@ -87,7 +87,7 @@ def _call(
     prefix: Callable[[Namespace, Any], None],
     strip_reply: StripReply | None = None,
     shows: Callable[[Any], bool] = lambda _request: True,
-) -> Outwards:
+) -> MethodRewrite:
     """`shows(request)` says whether the reply may hold a key."""
 
     def outwards(namespace: Namespace, message: bytes, look: Look | None = None, /) -> tuple[bytes, StripReply | None]:
@@ -111,7 +111,7 @@ strip_delete_range: Final = _stripped(DeleteRangeResponse, kv.strip_delete_range
 strip_txn: Final = _stripped(TxnResponse, kv.strip_txn)
 _strip_leader: Final = _stripped(LeaderResponse, locks.strip_leader)
 
-UNARY: Final[dict[str, Outwards]] = {
+UNARY: Final[dict[str, MethodRewrite]] = {
     paths.RANGE: _call(RangeRequest, kv.prefix_range, strip_range, lambda range_: not range_.count_only),
     paths.PUT: _call(PutRequest, kv.prefix_put, strip_put, lambda put: put.prev_kv),
     paths.DELETE_RANGE: _call(
@@ -136,8 +136,8 @@ UNARY: Final[dict[str, Outwards]] = {
 }
 """The unary methods that carry keys, by path."""
 
-SERVER_STREAMS: Final[dict[str, Outwards]] = {
+SERVER_STREAMS: Final[dict[str, MethodRewrite]] = {
     paths.RANGE_STREAM: _call(RangeRequest, kv.prefix_range, strip_range_stream),
     paths.OBSERVE: _call(LeaderRequest, locks.prefix_leader, _strip_leader),
 }
-"""The methods with one request and a stream of replies, each of which goes through what `Outwards` says."""
+"""The methods with one request and a stream of replies, each of which goes through what `MethodRewrite` says."""

@@ -6,7 +6,7 @@ means the same. So each piece is parsed and checked as a small reply is.
 
 from typing import Final
 
-from kvorum.proxy.namespaces.response_filter import Passage
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
 PIECE_BYTES: Final = 64 << 10
 
@@ -16,11 +16,11 @@ _MAX_HEAD_BYTES: Final = 11
 """A tag of one byte, and a varint."""
 
 
-class ReplyPieces:
+class RangeChunks:
     """Collects the pieces. Without a passage they stay as they came. Both methods raise ApiError."""
 
-    def __init__(self, passage: Passage | None) -> None:
-        self._passage = passage
+    def __init__(self, passage: ResponseFilter | None) -> None:
+        self._response_filter = passage
         self._pieces: list[bytes] = []
         self._buffer = bytearray()
 
@@ -28,7 +28,7 @@ class ReplyPieces:
         """The next bytes of the reply."""
         self._buffer += data
         if len(self._buffer) >= PIECE_BYTES:
-            self._cut(len(self._buffer) if self._passage is None else _whole_fields(self._buffer))
+            self._cut(len(self._buffer) if self._response_filter is None else _whole_fields(self._buffer))
 
     def finish(self) -> list[bytes]:
         """The reply for the caller."""
@@ -39,7 +39,7 @@ class ReplyPieces:
         if size_bytes:
             piece = bytes(memoryview(self._buffer)[:size_bytes])
             del self._buffer[:size_bytes]
-            self._pieces.append(piece if self._passage is None else self._passage.reply(piece))
+            self._pieces.append(piece if self._response_filter is None else self._response_filter.reply(piece))
 
 
 def _whole_fields(data: bytearray) -> int:

@@ -9,10 +9,10 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.transport.replies import unreadable
 from kvorum.errors import ApiError, Code, Status
-from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, Outwards, StripReply
+from kvorum.proxy.namespaces.calls import SERVER_STREAMS, UNARY, MethodRewrite, StripReply
 from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
-OUTWARDS: Final[dict[str, Outwards]] = {**UNARY, **SERVER_STREAMS}
+OUTWARDS: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
 Retry = Callable[[Status | None], None]
 """Called once: with None to make the call again from its beginning, else with what it ends with."""
@@ -22,7 +22,7 @@ Join = Callable[[Retry, int], None]
 """Is given what makes the call again, and how many bytes it holds meanwhile. May call it at once."""
 
 
-class Later(Exception):
+class AdmissionPending(Exception):
     """Whether the call may go on is not known yet: `join(retry, size_bytes)`, and leave it."""
 
     def __init__(self, join: Join) -> None:
@@ -30,7 +30,7 @@ class Later(Exception):
         self.join = join
 
 
-class Passage:
+class ResponseFilter:
     """What the replies of one call go through: `reply` for each message, then `end`; `settle` does both for a unary
     call."""
 
@@ -68,10 +68,10 @@ class Passage:
         return code, text, message
 
 
-def enter(namespace: Namespace, path: str, message: bytes) -> tuple[bytes, Passage | None]:
+def enter(namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
     """A call into a namespace: (the request for the server, what its replies go through, or None). Raises ApiError."""
     outwards = OUTWARDS.get(path)
     if outwards is None:
         return message, None
     message, strip = outwards(namespace, message)
-    return message, None if strip is None else Passage(namespace, strip)
+    return message, None if strip is None else ResponseFilter(namespace, strip)

@@ -18,7 +18,7 @@ from kvorum.client.recipes.protocol import SESSION_TTL_S
 from kvorum.client.transport.replies import read_as
 from kvorum.methods import TIME_TO_LIVE
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-from kvorum.proxy.tenants.shared_usage import Field, Share
+from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, UNKNOWN_OUTCOME_S
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
@@ -44,7 +44,7 @@ class Lease:
 class TenantLeases:
     """The leases that one worker has granted to one tenant."""
 
-    def __init__(self, share: Share, now: Callable[[], float]) -> None:
+    def __init__(self, share: UsageRow, now: Callable[[], float]) -> None:
         self._counts = share.column(Field.LEASES)
         self._rejections = share.column(Field.LEASE_REJECTIONS)
         self._rejections_seen = self._rejections.total()

@@ -23,12 +23,12 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import again, answer
 from kvorum.proxy.namespaces.lease import has_foreign_keys
-from kvorum.proxy.namespaces.response_filter import Later
+from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.leases import LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileError, parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
-from kvorum.proxy.tenants.tracking import Tracking
+from kvorum.proxy.tenants.tracking import UsageTracker
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.routes import StreamOpen, UnaryHandler
@@ -65,7 +65,7 @@ class TenantService:
         tokens: Tokens,
         callers: Callers,
         upstream: Upstream,
-        tracking: Tracking,
+        tracking: UsageTracker,
         logger: Logger,
         *,
         knows_certificates: bool,
@@ -145,7 +145,7 @@ class TenantService:
             except ApiError as error:
                 connection.fail(stream_id, *error.status)
                 return
-            except Later as later:
+            except AdmissionPending as later:
                 later.join(again(handle, connection, stream_id, head, message), len(message))
                 return
             except DecodeError as error:

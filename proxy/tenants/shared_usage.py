@@ -54,7 +54,7 @@ class Column:
         return max([self._words[at] for at in self._of_all])
 
 
-class Share(Protocol):
+class UsageRow(Protocol):
     """One tenant's row, as a worker sees it."""
 
     @property
@@ -74,7 +74,7 @@ class Share(Protocol):
         """Another of the fields; it has one user per worker."""
 
 
-class OwnShare:
+class LocalRow:
     """The row of a worker that is alone."""
 
     __slots__ = ("watches",)
@@ -95,7 +95,7 @@ class OwnShare:
         return Column([0], 0, range(1))
 
 
-class Shares:
+class SharedUsage:
     """The rows of all tenants; worker `index` of `count`."""
 
     def __init__(self, path: str, index: int, count: int) -> None:

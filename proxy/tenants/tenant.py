@@ -23,11 +23,11 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.response_filter import OUTWARDS, Later, Passage, Retry
+from kvorum.proxy.namespaces.response_filter import OUTWARDS, AdmissionPending, ResponseFilter, Retry
 from kvorum.proxy.tenants.leases import TenantLeases
 from kvorum.proxy.tenants.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import ByteRate, TokenBucket
-from kvorum.proxy.tenants.shared_usage import Field, OwnShare, Share
+from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
 
 OPEN: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
@@ -124,9 +124,9 @@ def _reporting_lease(
 class Tenant:
     """What one worker knows of a tenant. `now` is a clock in seconds that does not go back."""
 
-    def __init__(self, entry: TenantEntry, now: Callable[[], float], share: Share | None = None) -> None:
+    def __init__(self, entry: TenantEntry, now: Callable[[], float], share: UsageRow | None = None) -> None:
         self._now = now
-        self._share: Share = OwnShare() if share is None else share
+        self._share: UsageRow = LocalRow() if share is None else share
         self.name: Final = entry.name
         self.namespace = Namespace(entry.namespace)
         self.limits = entry.limits
@@ -173,7 +173,7 @@ class Tenant:
         elif self.usage is None or moved:
             self.usage = Usage(len(entry.namespace))
 
-    def enter(self, path: str, message: bytes) -> tuple[bytes, Passage | None]:
+    def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         """A call of this tenant: (the request for the server, what its replies go through, or None).
 
         Raises ApiError for what it may not do, and Later when its usage has to be looked at first.
@@ -201,8 +201,8 @@ class Tenant:
             strip = partial(_reporting_lease, path, self.leases.grant_implicit(), strip)
         if growth is not None:
             assert self.usage is not None
-            return sent, CountedPassage(namespace, strip, self.usage, growth, self._now)
-        return sent, None if strip is None else Passage(namespace, strip)
+            return sent, UsageFilter(namespace, strip, self.usage, growth, self._now)
+        return sent, None if strip is None else ResponseFilter(namespace, strip)
 
     def read_rate_error(self, path: str) -> ApiError | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
@@ -223,17 +223,17 @@ class Tenant:
         self.written.charge(written_bytes)
         return growth
 
-    def _enter_without_keys(self, path: str, message: bytes) -> tuple[bytes, Passage | None]:
+    def _enter_without_keys(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
         limit = self.limits.leases
         if path == paths.LEASE_GRANT and limit is not None:
             request = parse_request(LeaseGrantRequest, message)
             on_end = self.leases.grant(request, limit)
             if on_end is None:
                 raise self._over("leases", limit)
-            return request.SerializeToString(), LeasePassage(self.namespace, on_end)
+            return request.SerializeToString(), LeaseFilter(self.namespace, on_end)
         if path == paths.LEASE_REVOKE and self.leases:
             lease_id = parse_request(LeaseRevokeRequest, message).ID
-            return message, LeasePassage(self.namespace, self.leases.revoke(lease_id))
+            return message, LeaseFilter(self.namespace, self.leases.revoke(lease_id))
         return message, None
 
     def count_request(self, path: str) -> None:
@@ -290,14 +290,14 @@ class Tenant:
             if is_final:
                 text = f'what tenant "{self.name}" stores is not known at the moment'
                 raise ApiError(Status(Code.UNAVAILABLE, text))
-            raise Later(self._join)
+            raise AdmissionPending(self._join)
         limit = usage.fits(growth, self.limits.keys, self.limits.bytes)
         if limit is None:
             return
         if is_final:
             raise self._over(limit, getattr(self.limits, limit))
         # What others deleted a moment ago may not be counted yet: a limit refuses nothing on old figures.
-        raise Later(self._join)
+        raise AdmissionPending(self._join)
 
     def _join(self, retry: Retry, size_bytes: int) -> None:
         self._waiting.append(retry)
@@ -327,7 +327,7 @@ class Tenant:
             retry(status)
 
 
-class LeasePassage(Passage):
+class LeaseFilter(ResponseFilter):
     """Reports the status code of a grant or a revoke."""
 
     __slots__ = ("_on_end",)
@@ -340,7 +340,7 @@ class LeasePassage(Passage):
         self._on_end(code)
 
 
-class CountedPassage(Passage):
+class UsageFilter(ResponseFilter):
     """The passage of a write that counts against a limit."""
 
     __slots__ = ("_growth", "_now", "_revision", "_usage")

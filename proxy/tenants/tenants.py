@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable
 
 from kvorum.errors import Code, Status
 from kvorum.proxy.tenants.namespaces_file import NamespacesFile, Reader
-from kvorum.proxy.tenants.shared_usage import Shares
+from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 
 
 class Tenants:
     """The tenants of the namespaces file, and what they have used so far."""
 
-    def __init__(self, now: Callable[[], float], shares: Shares | None = None) -> None:
+    def __init__(self, now: Callable[[], float], shares: SharedUsage | None = None) -> None:
         """`shares`: what other workers use; None for a worker that is alone."""
         self._now = now
         self._shares = shares

@@ -20,7 +20,7 @@ import orjson
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import UnaryCalls
+from kvorum.client.transport.interfaces import UnaryTransport
 from kvorum.errors import Code, Status
 from kvorum.methods import AUTH_STATUS, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusRequest, AuthStatusResponse, AuthUserGetRequest
@@ -73,7 +73,7 @@ def named_user(token: str) -> str | None:
 class Tokens:
     """The tokens that are known, and those that are being checked."""
 
-    def __init__(self, upstream: UnaryCalls) -> None:
+    def __init__(self, upstream: UnaryTransport) -> None:
         self._upstream = upstream
         self._users: OrderedDict[str, str] = OrderedDict()
         self._checks: dict[str, list[tuple[Retry, int]]] = {}

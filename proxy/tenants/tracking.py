@@ -19,7 +19,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import Calls, Stream
+from kvorum.client.transport.interfaces import BasicTransport, Stream
 from kvorum.client.transport.replies import read_as
 from kvorum.errors import Status
 from kvorum.methods import AUTHENTICATE, RANGE, WATCH
@@ -57,16 +57,18 @@ LOOK_S: Final = 5.0
 """A look that takes longer ends with the figures at hand."""
 
 
-class Tracking:
+class UsageTracker:
     """The usage of all limited tenants, in one worker."""
 
-    def __init__(self, upstream: Calls, *, call_later: CallLater, now: Callable[[], float], logger: Logger) -> None:
+    def __init__(
+        self, upstream: BasicTransport, *, call_later: CallLater, now: Callable[[], float], logger: Logger
+    ) -> None:
         self._upstream = upstream
         self.call_later = call_later
         self.now = now
         self.logger = logger
-        self._followers: dict[int, Follower] = {}
-        self._by_tenant: dict[Tenant, Follower] = {}
+        self._followers: dict[int, UsageWatch] = {}
+        self._by_tenant: dict[Tenant, UsageWatch] = {}
         self._next_id = 1
         self._reader: Reader | None = None
         self._token: Fields | None = None
@@ -74,7 +76,7 @@ class Tracking:
         self._stream: Stream | None = None
         self._timer: Timer | None = None
         self._reopening: Timer | None = None
-        self._resuming: list[Follower] | None = None
+        self._resuming: list[UsageWatch] | None = None
         """Whose watches go on when the cluster has said which revision it has."""
         self._closed = False
 
@@ -90,7 +92,7 @@ class Tracking:
                 del self._by_tenant[tenant], self._followers[follower.watch_id]
         for tenant, usage in wanted.items():
             if tenant not in self._by_tenant:
-                follower = Follower(self, tenant, usage, self._next_id)
+                follower = UsageWatch(self, tenant, usage, self._next_id)
                 self._next_id += 1
                 self._by_tenant[tenant] = self._followers[follower.watch_id] = follower
                 tenant.on_waiting = self._on_waiting
@@ -204,7 +206,7 @@ class Tracking:
             self._resuming = known
             known[0].ask_revision(partial(self._resume, known))
 
-    def _resume(self, followers: list[Follower], code: int, _text: str, reply: RangeResponse) -> None:
+    def _resume(self, followers: list[UsageWatch], code: int, _text: str, reply: RangeResponse) -> None:
         """What the cluster's revision is now is known, or is to be asked again."""
         if self._resuming is not followers:
             return
@@ -258,10 +260,10 @@ class Tracking:
         self._upstream.call(AUTHENTICATE, request.SerializeToString(), read, (), CALL_TIMEOUT_S)
 
 
-class Follower:
+class UsageWatch:
     """Follows one tenant."""
 
-    def __init__(self, tracking: Tracking, tenant: Tenant, usage: Usage, watch_id: int) -> None:
+    def __init__(self, tracking: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
         self._tracking = tracking
         self._tenant = tenant
         self._range = tenant.namespace.interval(FROM_KEY, FROM_KEY)
@@ -439,8 +441,8 @@ class Follower:
 class _Replies:
     """The stream's side."""
 
-    def __init__(self, tracking: Tracking) -> None:
-        self._tracking: Tracking | None = tracking
+    def __init__(self, tracking: UsageTracker) -> None:
+        self._tracking: UsageTracker | None = tracking
 
     def on_message(self, message: bytes) -> None:
         if self._tracking is not None:

@@ -42,7 +42,7 @@ class CohortMember(Protocol):
         """A member has ended what serves a watch, by this reply."""
 
 
-class Bunch:
+class StreamWatches:
     """Several watches of one stream in one cohort."""
 
     __slots__ = ("fields", "lines")
@@ -74,7 +74,7 @@ class Bunch:
         return lines
 
 
-Ids = bytes | Bunch
+Ids = bytes | StreamWatches
 """The watches of one stream in one cohort, by their id fields."""
 
 
@@ -91,7 +91,7 @@ def give(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
         at = 0
         for framed, count in reply.chunks(line):
             if not wire.offer(framed, count * reply.pieces):
-                return Bunch([field for fields in (line[at:], *lines[number + 1 :]) for field in fields])
+                return StreamWatches([field for fields in (line[at:], *lines[number + 1 :]) for field in fields])
             at += count
     return None
 
@@ -141,7 +141,7 @@ class Cohort:
         if have is None:
             members[stream] = ids
         elif isinstance(have, bytes):
-            bunch = members[stream] = Bunch((have,))
+            bunch = members[stream] = StreamWatches((have,))
             bunch.add(ids)
         else:
             have.add(ids)
@@ -179,7 +179,7 @@ class Cohort:
         if isinstance(have, bytes) or len(have.fields) == count_of(rest):
             del self.members[stream]
         else:
-            assert isinstance(rest, Bunch)
+            assert isinstance(rest, StreamWatches)
             have.discard(rest.fields)
 
     def absorb(self, other: Cohort) -> None:

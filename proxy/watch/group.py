@@ -28,7 +28,7 @@ ALL_KEPT_BYTES: Final = 64 << 20
 _STALE_STARTS: Final = 64
 
 
-class Home(Protocol):
+class GroupOwner(Protocol):
     """What groups have around them."""
 
     def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
@@ -74,7 +74,7 @@ class Group:
         "users",
     )
 
-    def __init__(self, home: Home, spec: Spec) -> None:
+    def __init__(self, home: GroupOwner, spec: Spec) -> None:
         self.home = home
         self.spec = spec
         self.upstream: UpstreamWatch | None = None

@@ -9,7 +9,7 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.methods import WATCH
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
-from kvorum.proxy.watch.session import Shared, WatchSession, WatchUpstream
+from kvorum.proxy.watch.session import SessionContext, WatchSession, WatchUpstream
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.calls import Fields
@@ -41,7 +41,7 @@ class WatchService:
         call_later: CallLater,
         now: Callable[[], float],
     ) -> None:
-        self.shared = Shared(upstream, call_soon, call_later, now)
+        self.shared = SessionContext(upstream, call_soon, call_later, now)
         self._resolve = resolve
         self._sessions: dict[Fields, WatchSession] = {}
         self._namespaces: dict[bytes, Namespace] = {}

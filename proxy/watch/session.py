@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import UnaryCalls
+from kvorum.client.transport.interfaces import UnaryTransport
 from kvorum.client.transport.replies import read_as
 from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import Code, Status
@@ -36,7 +36,7 @@ from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort
 from kvorum.proxy.watch.group import ALL_KEPT_BYTES, Group
 from kvorum.proxy.watch.spec import Spec, refusal_text
-from kvorum.proxy.watch.upstream_stream import Line, UpstreamStream, UpstreamWatch
+from kvorum.proxy.watch.upstream_stream import UpstreamStream, UpstreamWatch, UpstreamWatchStream
 from kvorum.proxy.watch.versions import keeps_progress_promise, version_of
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire.calls import CallHandler, Fields
@@ -58,7 +58,7 @@ RETRY_MOST_S: Final = 2.0
 PROGRESS_FIRST_S: Final = 0.02
 PROGRESS_MOST_S: Final = 1.0
 """Between two progress requests while somebody waits for one: doubled each time."""
-PROGRESS_PATIENCE_S: Final = 1.0
+PROGRESS_TIMEOUT_S: Final = 1.0
 """A client's progress request that cannot be answered for so long is dropped (WP6), unless its stream is behind."""
 REFRESH_S: Final = 10.0
 """Between two progress requests for nobody: where groups stand must not fall behind the next compaction."""
@@ -84,13 +84,13 @@ RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earli
 Range = tuple[bytes, bytes]
 
 
-class WatchUpstream(UnaryCalls, Protocol):
+class WatchUpstream(UnaryTransport, Protocol):
     """What is used of the way to the cluster."""
 
     def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
 
 
-class Shared:
+class SessionContext:
     """What all sessions of a worker have in common."""
 
     def __init__(
@@ -112,7 +112,7 @@ class Shared:
         """Events that a client got without the member having sent them once more."""
 
 
-class AskKind(Enum):
+class RequestKind(Enum):
     """What a client waits for."""
 
     CREATE = auto()
@@ -121,12 +121,12 @@ class AskKind(Enum):
     PROGRESS = auto()
 
 
-class QueuedAsk:
+class QueuedRequest:
     """A request of a client that waits for its turn."""
 
     __slots__ = ("given_up", "group", "id_field", "key_range", "kind", "reason", "size_bytes", "start", "stream")
 
-    def __init__(self, kind: AskKind, stream: WatchStream, key_range: Range | None, size_bytes: int) -> None:
+    def __init__(self, kind: RequestKind, stream: WatchStream, key_range: Range | None, size_bytes: int) -> None:
         self.kind = kind
         self.stream = stream
         self.key_range = key_range
@@ -147,22 +147,22 @@ Checked = tuple[bytes, int] | Status
 class WatchSession:
     """The watches of callers with the same credentials."""
 
-    def __init__(self, shared: Shared, metadata: Fields) -> None:
+    def __init__(self, shared: SessionContext, metadata: Fields) -> None:
         self._shared = shared
         self.metadata = metadata
         self.streams: dict[WatchStream, None] = {}
         self.groups: dict[Spec, Group] = {}
         self.header = b""
         """Of the last check that was passed; empty: there is none yet."""
-        self._asks: deque[QueuedAsk] = deque()
-        self._batch: list[QueuedAsk] = []
+        self._asks: deque[QueuedRequest] = deque()
+        self._batch: list[QueuedRequest] = []
         self._checked: dict[Range, Checked] = {}
         self._open_checks = 0
         self._armed = False
         self._closed = False
         self._timers: dict[str, Timer] = {}
-        self._live = Line(self, self._open_stream)
-        self._behind = Line(self, self._open_stream)
+        self._live = UpstreamWatchStream(self, self._open_stream)
+        self._behind = UpstreamWatchStream(self, self._open_stream)
         self._pauses = {self._live: RETRY_FIRST_S, self._behind: RETRY_FIRST_S}
         self._check_pause_s = RETRY_FIRST_S
         self._waiting: dict[WatchStream, tuple[float, int]] = {}
@@ -187,7 +187,7 @@ class WatchSession:
         group.hold()
         return group
 
-    def ask(self, ask: QueuedAsk) -> None:
+    def ask(self, ask: QueuedRequest) -> None:
         """Answers a request in its turn."""
         self._asks.append(ask)
         if not self._armed and not self._batch:
@@ -229,7 +229,7 @@ class WatchSession:
         while asks and len(batch) < MOST_ASKS and len(ranges) < MOST_RANGES:
             ask = asks.popleft()
             batch.append(ask)
-            if ask.kind in (AskKind.CREATE, AskKind.REFUSE):
+            if ask.kind in (RequestKind.CREATE, RequestKind.REFUSE):
                 assert ask.key_range is not None
                 ranges[ask.key_range] = None
             elif ask.key_range is not None:
@@ -307,12 +307,12 @@ class WatchSession:
             return
         for ask in self._batch:
             stream = ask.stream
-            if ask.kind is AskKind.CREATE:
+            if ask.kind is RequestKind.CREATE:
                 self._answer_create(ask)
             elif not stream.ended:
-                if ask.kind is AskKind.CANCEL:
+                if ask.kind is RequestKind.CANCEL:
                     stream.answer_cancel(self.header, ask.id_field)
-                elif ask.kind is AskKind.REFUSE:
+                elif ask.kind is RequestKind.REFUSE:
                     assert ask.key_range is not None
                     checked = self._checked[ask.key_range]  # who may not read hears of nothing else (W25)
                     reason = refusal_text(*checked) if isinstance(checked, Status) else ask.reason
@@ -325,7 +325,7 @@ class WatchSession:
             self._armed = True
             self._shared.call_soon(self._next_batch)
 
-    def _answer_create(self, ask: QueuedAsk) -> None:
+    def _answer_create(self, ask: QueuedRequest) -> None:
         stream, group = ask.stream, ask.group
         assert group is not None and ask.key_range is not None
         checked = self._checked[ask.key_range]
@@ -350,7 +350,7 @@ class WatchSession:
     def _want_progress(self, stream: WatchStream) -> None:
         """A client asks up to where all its watches are complete."""
         if len(stream.watches) > len(stream.asked):  # without any nobody is answered, though one may be to come (WP7)
-            self._waiting[stream] = (self._shared.now() + PROGRESS_PATIENCE_S, self._live.requests)
+            self._waiting[stream] = (self._shared.now() + PROGRESS_TIMEOUT_S, self._live.requests)
             if not self._live.is_asking or "progress" not in self._timers:
                 self._ask_progress_soon()
 
@@ -366,7 +366,7 @@ class WatchSession:
             for stream in [one for one, (until, _) in self._waiting.items() if until < now]:
                 _, asked_after = self._waiting.pop(stream)
                 if stream.is_catching_up:
-                    self._waiting[stream] = (now + PROGRESS_PATIENCE_S + PROGRESS_MOST_S, asked_after)
+                    self._waiting[stream] = (now + PROGRESS_TIMEOUT_S + PROGRESS_MOST_S, asked_after)
                 else:
                     stream.on_progress_timeout()
         behind = any(watch.created_after >= 0 for watch in self._behind.watches)
@@ -403,7 +403,7 @@ class WatchSession:
             self._learn_version()
         self._later("refresh", REFRESH_S, self._refresh)
 
-    def on_line_progress(self, line: Line, covered: int, revision: int, header: bytes) -> None:
+    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         if line is not self._live:
             return
         if revision < self._told:
@@ -421,13 +421,13 @@ class WatchSession:
 
     # lines
 
-    def _open_stream(self, line: Line) -> UpstreamStream:
+    def _open_stream(self, line: UpstreamWatchStream) -> UpstreamStream:
         return self._shared.upstream.open(WATCH, line, self.metadata)
 
-    def on_line_message(self, line: Line) -> None:
+    def on_line_message(self, line: UpstreamWatchStream) -> None:
         self._pauses[line] = RETRY_FIRST_S
 
-    def on_line_lost(self, line: Line, code: int, text: str) -> None:
+    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
         if self._closed:
             return
         if is_refusal(code, text) or text == errors.NO_LEADER.message:
@@ -442,7 +442,7 @@ class WatchSession:
     def on_login_needed(self) -> None:
         self._end_streams(*LOGIN_NEEDED)
 
-    def _reopen(self, line: Line) -> None:
+    def _reopen(self, line: UpstreamWatchStream) -> None:
         if line.watches and not line.is_open:
             line.open()
             if line is self._behind or self._waiting:
@@ -488,7 +488,7 @@ class WatchSession:
             self._later("progress", PROGRESS_FIRST_S, self._ask_progress)
         return watch
 
-    def _open(self, line: Line, watch: UpstreamWatch) -> UpstreamWatch:
+    def _open(self, line: UpstreamWatchStream, watch: UpstreamWatch) -> UpstreamWatch:
         line.create(watch)
         if not line.is_open and f"line {id(line)}" not in self._timers:
             line.open()

@@ -15,7 +15,7 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Ids, Wire
 from kvorum.proxy.watch.group import Group
-from kvorum.proxy.watch.session import AskKind, QueuedAsk, WatchSession
+from kvorum.proxy.watch.session import QueuedRequest, RequestKind, WatchSession
 from kvorum.proxy.watch.spec import Spec, flags_of, id_field_of, refusal_text
 from kvorum.ranges import FROM_KEY
 from kvorum.watch_replies import (
@@ -79,7 +79,7 @@ class WatchStream:
         self.ended = False
         self.watches: dict[bytes, Cohort | None] = {}
         """By id field; None: asked, or ended by a compaction, and its id still taken (W15)."""
-        self.asked: dict[bytes, QueuedAsk] = {}
+        self.asked: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
         self._last_start = 0
         """The greatest revision that a watch was created from."""
@@ -106,7 +106,7 @@ class WatchStream:
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id, len(message))
         elif kind == "progress_request":
-            self._ask(QueuedAsk(AskKind.PROGRESS, self, None, len(message)))
+            self._ask(QueuedRequest(RequestKind.PROGRESS, self, None, len(message)))
         if self._reading and self._is_full():
             self._reading = False
             self.wire.pause_reading()
@@ -132,7 +132,7 @@ class WatchStream:
                 return
         if self._progress_owed:
             self._progress_owed = False
-            self._ask(QueuedAsk(AskKind.PROGRESS, self, None, 0))
+            self._ask(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
         self._read_on()
 
     # requests
@@ -158,7 +158,7 @@ class WatchStream:
             if namespace is not None:
                 key, range_end = namespace.watch_interval(key, range_end)
             group = self._session.group(Spec(key, range_end, flags_of(request), namespace))
-            ask = QueuedAsk(AskKind.CREATE, self, group.spec[:2], size_bytes)
+            ask = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes)
             ask.id_field = id_field
             ask.group = group
             ask.start = start
@@ -172,7 +172,7 @@ class WatchStream:
             return
         if self.namespace is not None:
             key = self.namespace.key(key)
-        ask = QueuedAsk(AskKind.REFUSE, self, (key, b""), size_bytes)
+        ask = QueuedRequest(RequestKind.REFUSE, self, (key, b""), size_bytes)
         ask.reason = reason
         self._ask(ask)
 
@@ -225,11 +225,11 @@ class WatchStream:
                 create.given_up = True
                 create.group.forget_notified(self, id_field)
                 self._dismiss()
-        ask = QueuedAsk(AskKind.CANCEL, self, key_range, size_bytes)
+        ask = QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes)
         ask.id_field = id_field
         self._ask(ask)
 
-    def _ask(self, ask: QueuedAsk) -> None:
+    def _ask(self, ask: QueuedRequest) -> None:
         self._pending += 1
         self._pending_bytes += ask.size_bytes
         self._session.ask(ask)
@@ -251,12 +251,12 @@ class WatchStream:
 
     # answers
 
-    def answer_created(self, ask: QueuedAsk, header: bytes) -> None:
+    def answer_created(self, ask: QueuedRequest, header: bytes) -> None:
         self.wire.send(header + ask.id_field + CREATED)
         if not ask.given_up:
             self.asked.pop(ask.id_field, None)
 
-    def answer_denied(self, ask: QueuedAsk, header: bytes, status: Status) -> None:
+    def answer_denied(self, ask: QueuedRequest, header: bytes, status: Status) -> None:
         """The caller may not read what it wants to watch (W25)."""
         if not ask.given_up:
             assert ask.group is not None

@@ -74,27 +74,27 @@ class UpstreamStream(Protocol):
     def cancel(self) -> None: ...
 
 
-class LineOwner(Protocol):
+class StreamOwner(Protocol):
     """Who is told what is not about one watch."""
 
-    def on_line_message(self, line: Line) -> None:
+    def on_line_message(self, line: UpstreamWatchStream) -> None:
         """Something has come: the stream is well."""
 
-    def on_line_progress(self, line: Line, covered: int, revision: int, header: bytes) -> None:
+    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         """An answer to a progress request: all watches of the stream that were created before request `covered` have
         been given everything up to the revision."""
 
-    def on_line_lost(self, line: Line, code: int, text: str) -> None:
+    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
         """The stream has ended."""
 
     def on_login_needed(self) -> None:
         """The member no longer accepts the credentials with which the clients created their watches."""
 
 
-class Line:
+class UpstreamWatchStream:
     """A Watch stream and its watches. The wire's handler of the stream's replies."""
 
-    def __init__(self, owner: LineOwner, open_stream: Callable[[Line], UpstreamStream]) -> None:
+    def __init__(self, owner: StreamOwner, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
         self._owner = owner
         self._open_stream = open_stream
         self._stream: UpstreamStream | None = None

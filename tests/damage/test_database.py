@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.apply.host.checkpoint_info import read_apart
+from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
@@ -35,7 +35,7 @@ READS = {
 @pytest.fixture
 def sst(tmp_path):
     with closing(Database(str(tmp_path))) as database:
-        database.write_apart(ROWS)
+        database.write_in_subprocess(ROWS)
     return largest_sst(tmp_path)
 
 
@@ -69,7 +69,7 @@ def test_a_transient_io_error(sst, name):
 def test_a_corrupt_checkpoint_is_not_sent_to_a_follower(sst):
     flip(sst, sst.read_bytes().index(b"<500>"))
     with pytest.raises(ReadFailed, match=sst.name):
-        read_apart(str(sst.parent))
+        read_in_subprocess(str(sst.parent))
 
 
 @pytest.mark.parametrize("was_flushed", [True, False])

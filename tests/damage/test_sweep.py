@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 from kvorum.errors import ApiError, Code
 from kvorum.node.apply.snapshots.etcd_export import buckets
 from kvorum.pb import rpc_pb2 as rpc
@@ -226,7 +226,7 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
         verdict = subprocess.run(verify, capture_output=True, text=True, env=os.environ | io_errors.environment)
         is_verified = verdict.returncode == 0
         assert is_verified or "FAILED" in verdict.stdout, verdict.stderr
-        with suppress(Failed):
+        with suppress(CommandFailed):
             is_right = restored_rows(server.data_dir) == original.rows
             assert is_right, "restore returned wrong data"
         try:

@@ -16,7 +16,7 @@ from kvorum.gateway.verify import verifier
 from kvorum.net import srv
 from kvorum.net.resolver import ResolveFailed
 from kvorum.net.self_signed import write_certificate
-from kvorum.net.srv import Service
+from kvorum.net.srv import SrvRecord
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger, LogSettings
 from tests.gateway.backends import Backend
@@ -42,12 +42,12 @@ def config(insecure: bool = False, name: str = "") -> GatewayConfig:
 class Domain:
     """Name servers that know these records, and endpoints of which some are bad."""
 
-    def __init__(self, records: Mapping[str, Sequence[Service]], bad: Sequence[str] = ()) -> None:
+    def __init__(self, records: Mapping[str, Sequence[SrvRecord]], bad: Sequence[str] = ()) -> None:
         self.records = records
         self.bad = bad
         self.verified: list[str] = []
 
-    def services(self, name: str) -> Sequence[Service]:
+    def services(self, name: str) -> Sequence[SrvRecord]:
         if name not in self.records:
             raise ResolveFailed(f"lookup {name}: no such host")
         return self.records[name]
@@ -62,23 +62,25 @@ class Domain:
 
 
 def test_insecure_discovery_takes_all_records_with_priority_and_weight() -> None:
-    domain = Domain({SSL: [Service("a.", 1, 10, 5)], PLAIN: [Service("b.", 2, 20, 0)]})
+    domain = Domain({SSL: [SrvRecord("a.", 1, 10, 5)], PLAIN: [SrvRecord("b.", 2, 20, 0)]})
     assert domain.discover(config(insecure=True)) == (Endpoint("a", 1, 10, 5), Endpoint("b", 2, 20, 0))
     assert domain.verified == []
 
 
 def test_otherwise_only_those_with_tls_that_are_found_good() -> None:
-    domain = Domain({SSL: [Service("a.", 1, 0, 0), Service("b.", 1, 0, 0)], PLAIN: [Service("c.", 1, 0, 0)]}, bad=["a"])
+    domain = Domain(
+        {SSL: [SrvRecord("a.", 1, 0, 0), SrvRecord("b.", 1, 0, 0)], PLAIN: [SrvRecord("c.", 1, 0, 0)]}, bad=["a"]
+    )
     assert domain.discover(config()) == (Endpoint("b", 1),)
     assert domain.verified == ["a", "b"]
 
 
 def test_one_service_of_the_two_is_enough() -> None:
-    assert Domain({PLAIN: [Service("c.", 1, 0, 0)]}).discover(config(insecure=True)) == (Endpoint("c", 1),)
+    assert Domain({PLAIN: [SrvRecord("c.", 1, 0, 0)]}).discover(config(insecure=True)) == (Endpoint("c", 1),)
 
 
 def test_the_service_name_is_appended() -> None:
-    domain = Domain({"_etcd-client-ssl-blue._tcp.example.com": [Service("a.", 1, 0, 0)]})
+    domain = Domain({"_etcd-client-ssl-blue._tcp.example.com": [SrvRecord("a.", 1, 0, 0)]})
     assert domain.discover(config(name="blue")) == (Endpoint("a", 1),)
 
 
@@ -89,7 +91,7 @@ def test_no_records_at_all() -> None:
 
 
 def test_a_target_that_is_the_root_says_that_there_is_no_service() -> None:
-    assert Domain({SSL: [Service(".", 0, 0, 0)]}).discover(config(insecure=True)) == ()
+    assert Domain({SSL: [SrvRecord(".", 0, 0, 0)]}).discover(config(insecure=True)) == ()
 
 
 class TestCommand:
@@ -110,7 +112,7 @@ class TestCommand:
     def test_records_none_of_which_may_be_used_end_the_start(
         self, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
     ) -> None:
-        assert self.run(monkeypatch, Domain({PLAIN: [Service("127.0.0.1", 1, 0, 0)]})) == 1
+        assert self.run(monkeypatch, Domain({PLAIN: [SrvRecord("127.0.0.1", 1, 0, 0)]})) == 1
         error = capfd.readouterr().err
         assert '\\"http://127.0.0.1:1\\" is insecure' in error
         assert error.endswith("\nno endpoints found\n")
@@ -118,14 +120,14 @@ class TestCommand:
     def test_then_endpoints_that_are_given_stand_in(
         self, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
     ) -> None:
-        domain = Domain({PLAIN: [Service("127.0.0.1", 1, 0, 0)]})
+        domain = Domain({PLAIN: [SrvRecord("127.0.0.1", 1, 0, 0)]})
         assert self.run(monkeypatch, domain, "--endpoints=127.0.0.1:5", "--listen-addr=127.0.0.1:5") == 1
         assert "SRV or endpoint (127.0.0.1:5->127.0.0.1:5) should not" in capfd.readouterr().err
 
     def test_a_record_that_is_the_gateway_itself(
         self, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
     ) -> None:
-        domain = Domain({PLAIN: [Service("localhost.", 23790, 0, 0)]})
+        domain = Domain({PLAIN: [SrvRecord("localhost.", 23790, 0, 0)]})
         assert self.run(monkeypatch, domain, "--insecure-discovery") == 1
         assert capfd.readouterr().err.endswith(
             "SRV or endpoint (localhost:23790->127.0.0.1:23790) "

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.guard import Guard
-from kvorum.node.apply.machine.auth.permissions import Permission, Rights
+from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.permissions import Permission, Permissions
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import Op
@@ -59,8 +59,8 @@ def test_negative_numbers_need_the_parser():
 
 def test_it_needs_read_and_write_permission_and_access_to_the_keys_of_its_lease():
     def check(permission, key=b"k", lease=0):
-        rights = Rights(False, [Permission(permType=permission, key=b"k")])
-        guard = Guard(Mock(rights=lambda _user: rights), Mock(has_keys_within=lambda *_: False))
+        rights = Permissions(False, [Permission(permType=permission, key=b"k")])
+        guard = Authorizer(Mock(rights=lambda _user: rights), Mock(has_keys_within=lambda *_: False))
         guard.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
 
     check("READWRITE")

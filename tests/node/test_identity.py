@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.datadir import DataDirError
-from kvorum.node.identity import FirstMember, MemberIdentity, founding_bytes, read_identity, write_identity
+from kvorum.node.identity import FirstMember, MemberIdentity, bootstrap_bytes, read_identity, write_identity
 from kvorum.node.start.first_start import founder
 from kvorum.pb.internal_pb2 import Founding
 from kvorum.pb.rpc_pb2 import Member
@@ -66,10 +66,10 @@ def test_every_founder_writes_the_same_first_entry() -> None:
         "b": parse_urls("unix://b"),
     }
     identities = [founder(name, dict(sorted(cluster.items(), reverse=name == "b")), "t") for name in cluster]
-    assert len({founding_bytes(identity) for identity in identities}) == 1
+    assert len({bootstrap_bytes(identity) for identity in identities}) == 1
     assert len({identity.member_id for identity in identities}) == 3
     assert len({identity.cluster_id for identity in identities}) == 1
-    members = Founding.FromString(founding_bytes(identities[0])).members
+    members = Founding.FromString(bootstrap_bytes(identities[0])).members
     assert [member.ID for member in members] == sorted(identity.member_id for identity in identities)
     assert {member.name: tuple(member.peerURLs) for member in members} == {
         "a": ("http://a:1", "https://a:2"),
@@ -83,8 +83,8 @@ def test_the_first_entry_is_the_message_that_the_library_writes(members: list[Fi
     message = Founding(
         members=[Member(ID=member.id, name=member.name, peerURLs=member.peer_urls) for member in members]
     )
-    assert founding_bytes(MemberIdentity(1, 2, True, tuple(members))) == message.SerializeToString(deterministic=True)
+    assert bootstrap_bytes(MemberIdentity(1, 2, True, tuple(members))) == message.SerializeToString(deterministic=True)
 
 
 def test_one_that_joined_founds_nothing() -> None:
-    assert founding_bytes(MemberIdentity(1, 2, False, (FirstMember(1, "a", ("http://a:1",)),))) == b""
+    assert bootstrap_bytes(MemberIdentity(1, 2, False, (FirstMember(1, "a", ("http://a:1",)),))) == b""

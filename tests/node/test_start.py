@@ -13,7 +13,7 @@ import orjson
 import pytest
 
 from kvorum.node import __main__ as command
-from kvorum.node.processes.supervisor import Ending
+from kvorum.node.processes.supervisor import ExitStatus
 from loadtest.harness.launcher import Port
 from tests.node.members import READY, ROOT, TIMEOUT_S, Member
 
@@ -151,7 +151,7 @@ def test_a_missing_package_is_named(
 ) -> None:
     monkeypatch.setattr(command, "find_spec", lambda name: None if name == lacks else object())
     arguments = ["kvorum", f"--data-dir={tmp_path / 'd'}", "--enable-distributed-tracing"]
-    assert command.run(arguments, {}) == Ending(None, 1)
+    assert command.run(arguments, {}) == ExitStatus(None, 1)
     line = orjson.loads(capfd.readouterr().err.splitlines()[-1])
     assert line["msg"] == "discovery failed"
     assert line["error"].startswith(text)
@@ -227,10 +227,10 @@ class TestEnd:
         """S49: the kernel does not kill it by a signal that it does not handle."""
         monkeypatch.setattr(os, "getpid", lambda: 1)
         with pytest.raises(SystemExit) as raised:
-            command.end(Ending(signal.SIGTERM))
+            command.end(ExitStatus(signal.SIGTERM))
         assert raised.value.code == 0
 
     def test_an_exit_code(self) -> None:
         with pytest.raises(SystemExit) as raised:
-            command.end(Ending(None, 1, "why"))
+            command.end(ExitStatus(None, 1, "why"))
         assert raised.value.code == 1

@@ -10,7 +10,7 @@ import uvloop
 
 from kvorum import errors
 from kvorum.client.transport.endpoints import Endpoint, Endpoints
-from kvorum.client.transport.upstream import Dialing, Upstream
+from kvorum.client.transport.upstream import DialOptions, Upstream
 from kvorum.methods import LOCK, OBSERVE, PUT, RANGE, RANGE_STREAM, WATCH
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import grpc
@@ -149,7 +149,7 @@ def with_members(count: int) -> Callable[[Callable[..., Awaitable[None]]], Calla
                     for member in members:
                         await member.start()
                     endpoints = Endpoints([member.endpoint for member in members], lambda found: found[0])
-                    upstream = Upstream(endpoints, Dialing(LIMITS), Logger((), Level.ERROR, LogFormat.JSON))
+                    upstream = Upstream(endpoints, DialOptions(LIMITS), Logger((), Level.ERROR, LogFormat.JSON))
                     try:
                         await test(upstream, *members)
                     finally:

@@ -9,7 +9,7 @@ from kvorum.client.transport.discovery import discover
 from kvorum.client.transport.endpoint_sync import endpoints_of
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.net.resolver import ResolveFailed
-from kvorum.net.srv import Service
+from kvorum.net.srv import SrvRecord
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -22,10 +22,10 @@ PLAIN = "_etcd-client._tcp.example.com"
 class Zone:
     """SRV records by name."""
 
-    def __init__(self, records: dict[str, list[Service]]) -> None:
+    def __init__(self, records: dict[str, list[SrvRecord]]) -> None:
         self._records = records
 
-    def __call__(self, name: str) -> Sequence[Service]:
+    def __call__(self, name: str) -> Sequence[SrvRecord]:
         if name not in self._records:
             raise ResolveFailed(f"lookup {name}: no such host")
         return self._records[name]
@@ -33,8 +33,8 @@ class Zone:
 
 BOTH = Zone(
     {
-        SECURE: [Service("a.example.com.", 2379, 0, 1), Service(".", 0, 0, 0)],
-        PLAIN: [Service("b.example.com.", 2380, 0, 1)],
+        SECURE: [SrvRecord("a.example.com.", 2379, 0, 1), SrvRecord(".", 0, 0, 0)],
+        PLAIN: [SrvRecord("b.example.com.", 2380, 0, 1)],
     }
 )
 
@@ -46,7 +46,7 @@ def test_records_with_and_without_tls() -> None:
 
 
 def test_a_service_s_own_name() -> None:
-    zone = Zone({"_etcd-client-ssl-blue._tcp.example.com": [Service("c.example.com.", 1, 0, 0)]})
+    zone = Zone({"_etcd-client-ssl-blue._tcp.example.com": [SrvRecord("c.example.com.", 1, 0, 0)]})
     assert discover("example.com", "blue", False, zone, LOG) == (Endpoint("c.example.com:1", True),)
 
 
@@ -58,7 +58,7 @@ def test_a_domain_without_records() -> None:
 
 def test_a_domain_without_members_that_can_be_trusted() -> None:
     with pytest.raises(StartFailed, match="no available endpoints"):
-        discover("example.com", "", False, Zone({PLAIN: [Service("b.example.com.", 1, 0, 0)]}), LOG)
+        discover("example.com", "", False, Zone({PLAIN: [SrvRecord("b.example.com.", 1, 0, 0)]}), LOG)
 
 
 def test_members_that_serve_clients() -> None:

@@ -9,7 +9,7 @@ from prometheus_client import ProcessCollector
 from kvorum.errors import Code
 from kvorum.proxy import metrics
 from kvorum.proxy.http.exporter import render
-from kvorum.proxy.metrics import SERIES, add, grpc_figures, total
+from kvorum.proxy.metrics import SERIES, add, grpc_metrics, total
 from kvorum.wire.routes import StreamRoute, UnaryRoute
 
 
@@ -27,7 +27,7 @@ def test_what_the_wire_counts() -> None:
     put.failed = {Code.CANCELLED: 1, 99: 1}
     watch = StreamRoute("/etcdserverpb.Watch/Watch", None)  # type: ignore[arg-type]  # never opened here
     watch.started, watch.sent = 1, 7
-    figures = grpc_figures({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch})
+    figures = grpc_metrics({"/etcdserverpb.KV/Put": put, "/etcdserverpb.Watch/Watch": watch})
     labels = ["unary", "etcdserverpb.KV", "Put"]
     stream_labels = ["bidi_stream", "etcdserverpb.Watch", "Watch"]
     assert figures["grpc_server_started_total"] == [[labels, 5], [stream_labels, 1]]
@@ -40,7 +40,7 @@ def test_what_the_wire_counts() -> None:
 
 
 def test_the_page_has_the_names_that_dashboards_know() -> None:
-    figures: metrics.Figures = {name: 1 for name, series in SERIES.items() if not series.labels}
+    figures: metrics.MetricValues = {name: 1 for name, series in SERIES.items() if not series.labels}
     lines = render(figures).decode().splitlines()
     for name, kind in (
         ("etcd_grpc_proxy_cache_hits_total", "gauge"),
@@ -64,7 +64,7 @@ def test_a_process_that_cannot_be_read_does_not_cost_the_page(monkeypatch: pytes
 
 
 def test_a_page_leaves_no_garbage_behind() -> None:
-    figures: metrics.Figures = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
+    figures: metrics.MetricValues = {"grpc_server_started_total": [[["unary", "s", "m"], 1]]}
     render(figures)
     gc.collect()
     gc.disable()

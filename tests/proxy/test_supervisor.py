@@ -11,7 +11,7 @@ from kvorum.proxy import listeners, supervisor
 from kvorum.proxy.config import ProxyConfig
 from kvorum.proxy.listeners import BoundSocket
 from kvorum.proxy.process import Control
-from kvorum.proxy.worker_context import Worker
+from kvorum.proxy.worker_context import WorkerContext
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.urls import parse_url
@@ -35,7 +35,7 @@ class Lives:
     def __init__(self, *lives: str) -> None:
         self.left = list(lives)
 
-    def __call__(self, worker: Worker, logger: Logger, control: Control) -> None:
+    def __call__(self, worker: WorkerContext, logger: Logger, control: Control) -> None:
         life = self.left.pop(0)
         with worker.clients.socket() as sock:
             sock.listen()
@@ -52,7 +52,7 @@ class Lives:
 def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, place: BoundSocket, lives: Lives) -> int:
     monkeypatch.setattr(supervisor, "run", lives)
     monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
-    return supervisor._serve_alone(Worker(config, 0, None, place, None), LOG)
+    return supervisor._serve_alone(WorkerContext(config, 0, None, place, None), LOG)
 
 
 def test_a_failure_is_followed_by_another_life(

@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.client.transport import upstream as upstream_module
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.client.transport.health import Probes, serves
+from kvorum.client.transport.health import HealthProber, serves
 from kvorum.client.transport.upstream import Upstream, encode
 from kvorum.errors import Code
 from kvorum.methods import PUT, RANGE, WATCH
@@ -167,7 +167,7 @@ def test_a_member_that_does_not_serve_is_left_by_probing(monkeypatch: pytest.Mon
         ended = Ended()
         upstream.open(WATCH, ended).send(b"create")
         await until(lambda: bool(one.streams))
-        probes = Probes(upstream)
+        probes = HealthProber(upstream)
         await until(lambda: upstream.endpoints.current == other.endpoint)
         assert (await ended.end)[0] == Code.UNAVAILABLE, "its streams begin again where they are served"
         probes.close()
@@ -197,7 +197,7 @@ def test_without_a_member_that_serves_nobody_moves(monkeypatch: pytest.MonkeyPat
     async def check(upstream: Upstream, one: Fake, other: Fake) -> None:
         one.act = one.no_leader
         other.act = other.no_leader
-        probes = Probes(upstream)
+        probes = HealthProber(upstream)
         await until(lambda: len(other.calls) >= 5)
         assert upstream.endpoints.current == one.endpoint
         probes.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvorum.node.front.auth.passwords import HEAD, Passwords
+from kvorum.node.front.auth.passwords import HEAD, PasswordQueue
 from tests.sim.worker import Worker
 
 SETTINGS = b"$2a$10$"
@@ -19,7 +19,7 @@ class SimulatedBcrypt:
     def __init__(self, worker: Worker, random: Random) -> None:
         self._worker = worker
         self._random = random
-        self.passwords = Passwords(10, self)
+        self.passwords = PasswordQueue(10, self)
 
     def send(self, packet: bytes) -> None:
         """See `kvorum.node.front.auth.passwords.Worker`."""

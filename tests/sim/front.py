@@ -12,16 +12,16 @@ from typing import Any, Protocol
 from kvorum import API_VERSION, errors, methods
 from kvorum.node.config import Config
 from kvorum.node.front.auth.tokens import MemberTokens
-from kvorum.node.front.dispatch.calls import Calls
-from kvorum.node.front.leader_history import Leaders
+from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.member import Limits, Member, guarded
-from kvorum.node.front.publish import Announcement
+from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance
-from kvorum.node.front.services.auth import Logins
+from kvorum.node.front.services.auth import Authenticator
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
-from kvorum.node.links.state import StateAsks, States, answer
+from kvorum.node.links.state import StateQueries, States, answer
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from tests.fakes import Head
 from tests.sim.bcrypt import SimulatedBcrypt
@@ -64,7 +64,7 @@ class SimulatedStream:
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
         self._told = True
-        self._under_way = False
+        self._in_flight = False
         self._status: tuple[int, str] | None = None
         self._cancelled = False
         self._reading = True
@@ -123,14 +123,14 @@ class SimulatedStream:
             self.handler.on_message(self._unread.popleft())
 
     def _carry(self) -> None:
-        if not self._under_way:
-            self._under_way = True
+        if not self._in_flight:
+            self._in_flight = True
             self._scheduler.after(self._end.delay_s(), self._deliver)
 
     def _deliver(self) -> None:
         if not self._worker.alive or self._cancelled:
             return
-        self._under_way = False
+        self._in_flight = False
         while self._buffer:
             self._end.on_answer(self._buffer.popleft())
         self._buffered_bytes = 0
@@ -175,8 +175,8 @@ class SimulatedFront:
             min_lease_ttl_s=ceil(1.5 * config.election_timeout_s),
             request_timeout_s=config.request_timeout_s,
         )
-        self._leaders = Leaders(member_id, config.election_timeout_s)
-        self.calls = Calls(
+        self._leaders = LeaderHistory(member_id, config.election_timeout_s)
+        self.calls = PendingCalls(
             origin=Process.FRONT + number,
             member=member_id,
             incarnation=incarnation,
@@ -187,12 +187,12 @@ class SimulatedFront:
             timeout_s=limits.request_timeout_s,
             late=self._leaders.why_late,
         )
-        states = self._states = StateAsks(links.send_control, worker.later)
+        states = self._states = StateQueries(links.send_control, worker.later)
         self.member = Member(member_id, cluster_id, limits, self.calls)
         self.member.knows_certificates = True
         tokens = self.member.tokens = MemberTokens(self.calls, worker.later, config.auth_tokens.ttl_s, random.choice)
         passwords = SimulatedBcrypt(worker, random).passwords
-        logins = Logins(self.calls, tokens, passwords)
+        logins = Authenticator(self.calls, tokens, passwords)
         self.unary = {
             **auth.unary(self.member, passwords),
             methods.AUTHENTICATE: guarded(self.member, logins.authenticate),
@@ -225,7 +225,7 @@ class SimulatedFront:
             client_urls=[str(url) for url in config.advertise_client_urls],
             version=API_VERSION,
         )
-        self._announcement = Announcement(
+        self._announcement = Publisher(
             self.member, self.calls, publish if number == 0 else None, on_published=lambda: None, on_ready=self._serve
         )
         for sender, kind in senders:

@@ -8,7 +8,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Protocol
 
-from kvorum.node.apply.host.checkpoint_info import Contents
+from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
@@ -121,22 +121,22 @@ class SimulatedHost:
     def free_bytes(self) -> int:
         return 0 if self._generation.member.disk.is_full else 1 << 40
 
-    def run_aside(self, name: str, work: Callable[[], None]) -> Job:
+    def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
         scheduler = self._generation.scheduler
         return _Job(self._generation, scheduler, work, scheduler.random.uniform(0.001, 0.3))
 
-    def read_checkpoint(self, path: str) -> Contents:
+    def read_checkpoint(self, path: str) -> CheckpointInfo:
         database = SimulatedDatabase(self._generation.member.disk.databases.open(path))
         cursor = database.position.cursor
         state = Membership(database.scan(TABLE, bytes((TABLE[0] + 1,)))).state()
-        return Contents(cursor.index, cursor.term, state.SerializeToString(deterministic=True))
+        return CheckpointInfo(cursor.index, cursor.term, state.SerializeToString(deterministic=True))
 
     def close(self) -> None:
         pass
 
 
 class SimulatedBackup:
-    """`Writing` of apply: a file for a client."""
+    """`WriteTxn` of apply: a file for a client."""
 
     def __init__(self, files: Directories, checkpoint: str, path: str) -> None:
         self._files = files

@@ -30,7 +30,7 @@ class _Socket:
     def __init__(self, wake: Callable[[], None], empty: Exception) -> None:
         self.frames: deque[bytes] = deque()
         self.wake = wake
-        self.under_way = 0
+        self.in_flight = 0
         self._empty = empty
 
     def recv(self, _flags: int) -> bytes:
@@ -56,15 +56,15 @@ class _End:
 
     def send(self, data: bytes, _flags: int = 0) -> None:
         links, to = self._links, self._to
-        if len(to.frames) + to.under_way >= self._most:
+        if len(to.frames) + to.in_flight >= self._most:
             raise _FULL.with_traceback(None)
         scheduler = links.scheduler
         at_s = self._last_s = max(self._last_s, scheduler.now_s + scheduler.elapsed_s + links.delay_s())
-        to.under_way += 1
+        to.in_flight += 1
         scheduler.at(at_s, lambda: self._arrive(data))
 
     def _arrive(self, data: bytes) -> None:
-        self._to.under_way -= 1
+        self._to.in_flight -= 1
         if self._links.alive:
             self._to.frames.append(data)
             self._to.wake()

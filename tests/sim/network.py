@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 from typing import Protocol
 
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.codec import decode, encode
 from kvorum.node.raft.transport import TransportHandlers
@@ -208,7 +208,7 @@ class Endpoint:
         since = self._network.connected_since(self.member, member)
         return None if since is None else self._to_clock(since)
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """See Transport."""
         return {}
 

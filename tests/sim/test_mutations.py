@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvorum.node.apply import read_index
-from kvorum.node.apply.event_feed import Feed
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.event_feed import EventFeed
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Database, Position
 from kvorum.node.apply.mvcc.store import Store
@@ -22,7 +22,7 @@ from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.delivery import Delivery
-from kvorum.node.raft.stalls import Stalls
+from kvorum.node.raft.stalls import StallDetector
 from kvorum.node.raft.wal import log
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.writer import LogWriter
@@ -55,7 +55,7 @@ def responds_before_the_wal_sync(patch: Patch) -> None:
 
 
 def keeps_leading_with_a_hung_disk(patch: Patch) -> None:
-    patch.setattr(Stalls, "_sync_hangs", lambda self, node: False)
+    patch.setattr(StallDetector, "_sync_hangs", lambda self, node: False)
 
 
 def reads_without_a_read_index(patch: Patch) -> None:
@@ -115,12 +115,12 @@ def lets_leases_end_early_after_an_election(patch: Patch) -> None:
 
 
 def begins_watches_one_late(patch: Patch) -> None:
-    slice_ = Feed._slice
+    slice_ = EventFeed._slice
 
-    def late(self: Feed, ask: Any, compacted: int) -> bytes:
+    def late(self: EventFeed, ask: Any, compacted: int) -> bytes:
         return slice_(self, ask._replace(start=ask.start + 1), compacted)
 
-    patch.setattr(Feed, "_slice", late)
+    patch.setattr(EventFeed, "_slice", late)
 
 
 def deletes_keys_of_a_lease_in_an_order_of_its_own(patch: Patch) -> None:
@@ -153,7 +153,7 @@ def takes_quiet_hours_for_standing_still(patch: Patch) -> None:
         self._waited_since = since
 
     patch.setattr(Delivery, "hand_out", unaware)
-    patch.setattr(Stalls, "_overtaken_by", lambda self, node: set(node.progress) - {node.id})
+    patch.setattr(StallDetector, "_overtaken_by", lambda self, node: set(node.progress) - {node.id})
 
 
 def trusts_what_can_be_read_after_a_failed_sync(patch: Patch) -> None:
@@ -166,7 +166,7 @@ def writes_again_what_linux_has_given_up(patch: Patch) -> None:
 
 
 def remembers_rights_that_were_taken(patch: Patch) -> None:
-    patch.setattr(Users, "execute", lambda self, request: self._changes[type(request)](request))
+    patch.setattr(AuthStore, "execute", lambda self, request: self._changes[type(request)](request))
 
 
 def copies_for_clients_what_was_flushed_alone(patch: Patch) -> None:
@@ -177,7 +177,7 @@ def copies_for_clients_what_was_flushed_alone(patch: Patch) -> None:
 
 
 def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
-    patch.setattr(Users, "_is_good", lambda self, name, revision: name in self._users)
+    patch.setattr(AuthStore, "_is_good", lambda self, name, revision: name in self._users)
 
 
 @pytest.mark.parametrize(

@@ -1,3 +1,11 @@
 """The blocking client, built on the asyncio client."""
 
-from kvorum.client.blocking.client import Client as Client  # its path in releases up to 0.3
+from typing import Any
+
+import kvorum
+
+
+def __getattr__(name: str) -> Any:
+    if name != "Client":  # defined here in releases up to 0.3
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return kvorum.Client

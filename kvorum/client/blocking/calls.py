@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
-    from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    from kvorum.client.blocking.fast_path_calls import FastPathCalls
     from kvorum.client.calls.auth import Access
     from kvorum.client.interfaces import Timeout
     from kvorum.client.operations import Condition, Operation
@@ -38,7 +38,7 @@ class BlockingCalls:
     """Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
 
     @cached_property
-    def _calls(self) -> ShortcutCalls | AsyncClient:
+    def _calls(self) -> FastPathCalls | AsyncClient:
         """What makes the calls."""
         raise NotImplementedError
 

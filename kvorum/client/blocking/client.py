@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 from google.protobuf.message import Message
 
 from kvorum.client.blocking.calls import BlockingCalls
-from kvorum.client.blocking.fast_path import ShortcutCore
+from kvorum.client.blocking.fast_path import FastPathCore
 from kvorum.client.blocking.runner import Runner
-from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Asks, Timeout
+from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, DEFAULT_TTL_S, LOCAL, Timeout, UnaryCore
 from kvorum.client.settings import TLS, Settings
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
     from kvorum.client.api import Method, StreamingMethod
-    from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    from kvorum.client.blocking.fast_path_calls import FastPathCalls
     from kvorum.client.blocking.leases import Lease
     from kvorum.client.blocking.locks import Lock, Term
     from kvorum.client.blocking.recipes import (
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         Service,
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
-    from kvorum.client.blocking.watch_connection import LineStreams, WatchLines
+    from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
     from kvorum.client.recipes.stm import Level
     from kvorum.client.values import KeyValue, Text
     from kvorum.pb import rpc_pb2 as rpc
@@ -79,8 +79,8 @@ class Client(BlockingCalls):
         )
         self._runner = Runner(self._close_inner, self._forget)
         self._owns_runner = True
-        core = ShortcutCore(self._settings, self._runner, lambda: self._inner._core)
-        self._core: Asks = core
+        core = FastPathCore(self._settings, self._runner, lambda: self._inner._core)
+        self._core: UnaryCore = core
         self._direct = core.direct
         weakref.finalize(self, self._direct.close)
 
@@ -93,10 +93,10 @@ class Client(BlockingCalls):
         return client_of(Core(self._settings))
 
     @cached_property
-    def _calls(self) -> ShortcutCalls | AsyncClient:
-        from kvorum.client.blocking.fast_path_calls import ShortcutCalls
+    def _calls(self) -> FastPathCalls | AsyncClient:
+        from kvorum.client.blocking.fast_path_calls import FastPathCalls
 
-        return ShortcutCalls(self._core)
+        return FastPathCalls(self._core)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -319,18 +319,18 @@ class Client(BlockingCalls):
     # Within.
 
     @cached_property
-    def _lines(self) -> WatchLines | None:
+    def _lines(self) -> WatchConnections | None:
         """Connections for watches; None where those go through a view."""
-        from kvorum.client.blocking.watch_connection import WatchLines
+        from kvorum.client.blocking.watch_connection import WatchConnections
 
         core = self._core
-        if not isinstance(core, ShortcutCore):
+        if not isinstance(core, FastPathCore):
             return None
-        lines = WatchLines(self._settings, core, self._run)
+        lines = WatchConnections(self._settings, core, self._run)
         core.direct.on_silent = lines.leave
         return lines
 
-    def _watch_line(self) -> LineStreams | None:
+    def _watch_line(self) -> BlockingStreams | None:
         """A connection for one watch alone; None: it shares that of the event loop."""
         lines = self._lines
         return lines.begin() if lines is not None and not self._runner.closed else None
@@ -338,7 +338,7 @@ class Client(BlockingCalls):
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         # While another thread has the short cut, all of the call is made in the loop: what many calls share runs there
         # several times as fast as in threads that have just been woken.
-        if isinstance(self._core, ShortcutCore) and not self._runner.closed and not self._direct.is_busy:
+        if isinstance(self._core, FastPathCore) and not self._runner.closed and not self._direct.is_busy:
             try:
                 coroutine.send(None)
             except StopIteration as done:

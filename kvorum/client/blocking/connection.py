@@ -44,7 +44,7 @@ PAUSE_S: Final = 1.0
 """After a failure the usual way is taken for so long."""
 
 
-class Answer(NamedTuple):
+class CallResult(NamedTuple):
     """How a call ended."""
 
     code: int
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
     endpoint: str
 
 
-class Silent(ConnectionError):
+class ServerUnresponsive(ConnectionError):
     """The connection stands, but its server says nothing."""
 
 
@@ -71,7 +71,7 @@ class _Waited(UnaryClientCall):
             self.text = text
 
 
-class Line:
+class BlockingConnection:
     """One connection, used by one thread at a time."""
 
     def __init__(
@@ -158,14 +158,14 @@ class Line:
                 if not is_silence:
                     raise
                 if repeatable or not self._answers():
-                    raise Silent("the server has fallen silent") from None
+                    raise ServerUnresponsive("the server has fallen silent") from None
                 silence_s = 2 * silence_s if silence_s is not None else None
         self.used_at = time.monotonic()
 
     def _answers(self) -> bool:
         """Whether the server speaks to others: a process that stands still does not."""
         try:
-            Line(self.endpoint, self._tls, self._server_name, self._limits, SILENCE_S).close()
+            BlockingConnection(self.endpoint, self._tls, self._server_name, self._limits, SILENCE_S).close()
         except OSError:
             return False
         return True
@@ -224,7 +224,7 @@ class Line:
             raise ConnectionAbortedError("the server does not speak HTTP/2 as it should")
 
 
-class Direct:
+class ConnectionPool:
     """The short cut of one client."""
 
     def __init__(
@@ -243,20 +243,20 @@ class Direct:
         self._server_name = server_name
         self._limits = limits
         self._lock = threading.Lock()
-        self._line: Line | None = None
+        self._line: BlockingConnection | None = None
         self._not_before = 0.0
-        self._named: dict[Endpoint, Direct] = {}
+        self._named: dict[Endpoint, ConnectionPool] = {}
         self.on_silent: Callable[[str], object] = _untold_silence
         """Called with the address of a member that has fallen silent."""
 
-    def to(self, endpoint: Endpoint) -> Direct | None:
+    def to(self, endpoint: Endpoint) -> ConnectionPool | None:
         """The short cut to one endpoint alone; None where there is none."""
         if endpoint.secure and self._tls is None:
             return None
         named = self._named.get(endpoint)
         if named is None:
             tls = None if endpoint.secure is False else self._tls
-            named = self._named.setdefault(endpoint, Direct((endpoint,), tls, self._server_name, self._limits))
+            named = self._named.setdefault(endpoint, ConnectionPool((endpoint,), tls, self._server_name, self._limits))
         return named
 
     @property
@@ -276,7 +276,7 @@ class Direct:
 
     def ask(
         self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, repeatable: bool
-    ) -> Answer | None:
+    ) -> CallResult | None:
         """How the call ended, or None: it was surely not done, or may be done again, and goes the usual way."""
         if not self._lock.acquire(blocking=False):
             return None
@@ -316,7 +316,7 @@ class Direct:
 
     def _ask(
         self, path: str, message: bytes, fields: Fields, timeout_s: float | None, repeatable: bool
-    ) -> Answer | None:
+    ) -> CallResult | None:
         now = time.monotonic()
         several = len(self._endpoints) > 1
         line = self._line
@@ -328,7 +328,9 @@ class Direct:
                 return None
             try:
                 patience_s = SILENCE_S if several and (timeout_s is None or timeout_s > SILENCE_S) else timeout_s
-                line = self._line = Line(self._endpoints[0], self._tls, self._server_name, self._limits, patience_s)
+                line = self._line = BlockingConnection(
+                    self._endpoints[0], self._tls, self._server_name, self._limits, patience_s
+                )
             except OSError:
                 self._fail()
                 return None
@@ -338,14 +340,14 @@ class Direct:
             line.ask(call, SILENCE_S if several else None, repeatable=repeatable)
         except OSError as error:
             self._fail()
-            if isinstance(error, Silent):
+            if isinstance(error, ServerUnresponsive):
                 self.on_silent(address)
             if repeatable:
                 return None
             if isinstance(error, TimeoutError):
-                return Answer(Code.DEADLINE_EXCEEDED, "context deadline exceeded", b"", address)
-            return Answer(Code.UNAVAILABLE, str(error), b"", address)
-        return None if line.refused else Answer(call.code, call.text, call.reply or b"", address)
+                return CallResult(Code.DEADLINE_EXCEEDED, "context deadline exceeded", b"", address)
+            return CallResult(Code.UNAVAILABLE, str(error), b"", address)
+        return None if line.refused else CallResult(call.code, call.text, call.reply or b"", address)
 
     def _fail(self) -> None:
         """The endpoint is of no use now: the next in turn, and not at once."""

@@ -1,4 +1,4 @@
-"""What a blocking client's single calls are made with: see `Direct`, and how they leave it.
+"""What a blocking client's single calls are made with: see `ConnectionPool`, and how they leave it.
 
 They are coroutines like all others. In the caller's thread they run as far as the short cut leads, which is mostly to
 their end; else the rest of them runs in the client's event loop.
@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.client.blocking.connection import Direct
+from kvorum.client.blocking.connection import ConnectionPool
 from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
-from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.settings import Settings
 from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.errors import AUTH_NOT_ENABLED, Code
-from kvorum.methods import AUTHENTICATE, REPEATABLE
+from kvorum.methods import AUTHENTICATE, IDEMPOTENT
 
 if TYPE_CHECKING:
     from types import EllipsisType
@@ -41,14 +41,14 @@ class Loop(Protocol):
         """Whether this is its thread."""
 
 
-class ShortcutCore:
+class FastPathCore:
     """Asks by the short cut, or in the event loop through the core that `whole` gives."""
 
-    def __init__(self, settings: Settings, loop: Loop, whole: Callable[[], Asks]) -> None:
+    def __init__(self, settings: Settings, loop: Loop, whole: Callable[[], UnaryCore]) -> None:
         self._settings = settings
         self._loop = loop
         self._whole = whole
-        self.direct = Direct(settings.endpoints, settings.context, settings.server_name, settings.limits)
+        self.direct = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -127,9 +127,9 @@ class ShortcutCore:
     ) -> R | None:
         """None when the usual way is to be taken."""
         path = method.path
-        repeatable = path in REPEATABLE
+        repeatable = path in IDEMPOTENT
         identity = self._settings.identity
-        direct: Direct | None = self.direct
+        direct: ConnectionPool | None = self.direct
         fields = identity.fields_for(path, request)
         if endpoint is not None:
             direct, fields = self.direct.to(parse_endpoint(endpoint)), identity.fields_anywhere

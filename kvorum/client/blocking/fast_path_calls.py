@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvorum.client.calls.auth import UserCalls
-from kvorum.client.calls.cluster import AdministrationCalls
+from kvorum.client.calls.auth import AuthCalls
+from kvorum.client.calls.cluster import ClusterCalls
 from kvorum.client.calls.kv import KeyCalls
-from kvorum.client.interfaces import Asks
+from kvorum.client.interfaces import UnaryCore
 
 
-class ShortcutCalls(KeyCalls, AdministrationCalls, UserCalls):
-    """See `ShortcutCore`."""
+class FastPathCalls(KeyCalls, ClusterCalls, AuthCalls):
+    """See `FastPathCore`."""
 
-    def __init__(self, core: Asks) -> None:
+    def __init__(self, core: UnaryCore) -> None:
         self._core = core

@@ -6,7 +6,7 @@ import threading
 from types import TracebackType
 from typing import Generic, Self, TypeVar
 
-from kvorum.client.blocking.loop_thread import Runs
+from kvorum.client.blocking.loop_thread import CoroutineRunner
 from kvorum.client.exceptions import EtcdError, LockLost
 from kvorum.client.interfaces import Timeout
 from kvorum.client.operations import Condition
@@ -24,7 +24,7 @@ class Hold(Generic[H]):
     LockLost, when it is lost; so does the end of the body.
     """
 
-    def __init__(self, runner: Runs, inner: H) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: H) -> None:
         self._runner = runner
         self._inner = inner
         self.lost = threading.Event()

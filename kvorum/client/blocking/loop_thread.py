@@ -21,7 +21,7 @@ STOP_S: Final = 2.0
 """What tasks have to tidy up when the loop ends."""
 
 
-class Runs(Protocol):
+class CoroutineRunner(Protocol):
     """What runs coroutines for a thread that waits for them."""
 
     def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:

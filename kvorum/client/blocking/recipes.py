@@ -7,7 +7,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from kvorum.client.blocking.loop_thread import Runs
+from kvorum.client.blocking.loop_thread import CoroutineRunner
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Compacted
 from kvorum.client.interfaces import Timeout
@@ -27,7 +27,7 @@ P = ParamSpec("P")
 class Barrier:
     """While somebody holds it, all who come wait."""
 
-    def __init__(self, runner: Runs, inner: AsyncBarrier) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -47,7 +47,7 @@ class Barrier:
 class DoubleBarrier:
     """Lets `count` processes begin together, and end together."""
 
-    def __init__(self, runner: Runs, inner: AsyncDoubleBarrier) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncDoubleBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -63,7 +63,7 @@ class DoubleBarrier:
 class Queue:
     """First in, first out. An item is given to one taker, and is gone from the queue then."""
 
-    def __init__(self, runner: Runs, inner: AsyncQueue) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncQueue) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -83,7 +83,7 @@ class Queue:
 class PriorityQueue:
     """The lowest number first; of one number, first in, first out."""
 
-    def __init__(self, runner: Runs, inner: AsyncPriorityQueue) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncPriorityQueue) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -106,7 +106,7 @@ class Live(Mapping[Text, KeyValue]):
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
     """
 
-    def __init__(self, runner: Runs, inner: AsyncLive) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncLive) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -151,7 +151,7 @@ class Live(Mapping[Text, KeyValue]):
 class Service:
     """The instances of one service, by names of their own choice."""
 
-    def __init__(self, runner: Runs, inner: AsyncService) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncService) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -177,7 +177,7 @@ class Service:
 class Mirror:
     """A source to be copied. `revision` is how far the copy is: with it another mirror goes on where this one was."""
 
-    def __init__(self, runner: Runs, inner: AsyncMirror) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncMirror) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -198,7 +198,7 @@ class Mirror:
 class Attempt:
     """One run of a transaction's function: what it reads and writes with. Values read by index are text."""
 
-    def __init__(self, runner: Runs, inner: AsyncAttempt) -> None:
+    def __init__(self, runner: CoroutineRunner, inner: AsyncAttempt) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -236,7 +236,9 @@ class Attempt:
         self.delete(key)
 
 
-def atomic(runner: Runs, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level) -> Callable[P, T]:
+def atomic(
+    runner: CoroutineRunner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level
+) -> Callable[P, T]:
     """The function as one that does all or nothing."""
 
     @wraps(function)

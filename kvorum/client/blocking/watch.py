@@ -15,7 +15,7 @@ from kvorum.pb import rpc_pb2 as rpc
 T = TypeVar("T")
 
 
-class Thread(Protocol):
+class WatchRunner(Protocol):
     """Where the coroutines of a watch run: the client's event loop, or the thread that waits."""
 
     @property
@@ -32,7 +32,7 @@ class Watch:
     In `with` it stands from the first line of the block on; else from the first change that is asked for.
     """
 
-    def __init__(self, runner: Thread, inner: AsyncWatch) -> None:
+    def __init__(self, runner: WatchRunner, inner: AsyncWatch) -> None:
         self._runner = runner
         self._inner = inner
 
@@ -77,7 +77,7 @@ class Watch:
 class WatchReplies:
     """The API's replies to a watch, as if its stream never broke."""
 
-    def __init__(self, runner: Thread, inner: AsyncWatchReplies) -> None:
+    def __init__(self, runner: WatchRunner, inner: AsyncWatchReplies) -> None:
         self._runner = runner
         self._inner = inner
 

@@ -17,7 +17,7 @@ from weakref import WeakSet, ref
 
 from google.protobuf.message import Message
 
-from kvorum.client.blocking.connection import SILENCE_S, Line
+from kvorum.client.blocking.connection import SILENCE_S, BlockingConnection
 from kvorum.client.exceptions import Closed, EtcdError, Unavailable, needs_failover
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import Code
@@ -26,7 +26,7 @@ from kvorum.wire.calls import ClientStream, Fields, RpcError
 
 if TYPE_CHECKING:
     from kvorum.client.api import Method
-    from kvorum.client.blocking.fast_path import ShortcutCore
+    from kvorum.client.blocking.fast_path import FastPathCore
     from kvorum.client.interfaces import OpenCall
     from kvorum.client.settings import Settings
     from kvorum.client.values import Change
@@ -46,35 +46,35 @@ TICK_S: Final = 1.0
 CONNECT_S: Final = 5.0
 """To a member that is the only one. Where there are more, the next is tried after `SILENCE_S`."""
 
-PATIENCE_MAX_S: Final = 16 * SILENCE_S
+MAX_TIMEOUT_S: Final = 16 * SILENCE_S
 
 
-class Expired(BaseException):
+class WaitExpired(BaseException):
     """What is awaited has taken as long as it may, see `within`: nobody between here and there is to catch it."""
 
 
-class WatchLines:
+class WatchConnections:
     """Those of one client."""
 
-    def __init__(self, settings: Settings, core: ShortcutCore, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+    def __init__(self, settings: Settings, core: FastPathCore, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         """`run` gives what a single call does."""
         self.settings = settings
         self.core = core
         self.run = run
-        self._open: WeakSet[LineStreams] = WeakSet()
+        self._open: WeakSet[BlockingStreams] = WeakSet()
         self._lock = threading.RLock()
         self.closed = False
 
-    def begin(self) -> LineStreams | None:
+    def begin(self) -> BlockingStreams | None:
         """For one more watch; None when that is to go the usual way."""
         with self._lock:
             if len(self._open) >= MOST:
                 return None
-            streams = LineStreams(self)
+            streams = BlockingStreams(self)
             self._open.add(streams)
             return streams
 
-    def remove(self, streams: LineStreams) -> None:
+    def remove(self, streams: BlockingStreams) -> None:
         """Its watch has ended."""
         with self._lock:
             self._open.discard(streams)
@@ -95,16 +95,16 @@ class WatchLines:
         self._lock = threading.RLock()
         return [streams.forget() for streams in self._all()]
 
-    def _all(self) -> list[LineStreams]:
+    def _all(self) -> list[BlockingStreams]:
         with self._lock:
             return list(self._open)
 
 
-class LineStreams:
-    """What one watch asks for, see `kvorum.client.interfaces.Streams`; and what runs its coroutines, in the thread that
-    waits for it."""
+class BlockingStreams:
+    """What one watch asks for, see `kvorum.client.interfaces.StreamingCore`; and what runs its coroutines, in the
+    thread that waits for it."""
 
-    def __init__(self, lines: WatchLines) -> None:
+    def __init__(self, lines: WatchConnections) -> None:
         self._lines = lines
         self._settings = lines.settings
         self.timeout_s = lines.settings.timeout_s
@@ -118,7 +118,7 @@ class LineStreams:
         self._ready: deque[Change] | None = None
         # Both lead here: were they held, who drops a watch would leave its connection to the garbage collector.
         self._replies: ref[AsyncWatchReplies] | None = None
-        self._call: ref[LineCall] | None = None
+        self._call: ref[BlockingStreamCall] | None = None
 
     # For who waits.
 
@@ -202,12 +202,12 @@ class LineStreams:
         endpoint = self._endpoints[0]
         limit_s = self._left_s(SILENCE_S if len(self._endpoints) > 1 else CONNECT_S)
         try:
-            line = Line(endpoint, settings.context, settings.server_name, settings.limits, limit_s)
+            line = BlockingConnection(endpoint, settings.context, settings.server_name, settings.limits, limit_s)
         except OSError as error:
             self.check()
             self.avoid(endpoint.address)
             raise Unavailable(str(error), Code.UNAVAILABLE, endpoint.address) from None
-        call = LineCall(line, path, settings.identity.fields, self)
+        call = BlockingStreamCall(line, path, settings.identity.fields, self)
         self._call = ref(call)
         return call
 
@@ -230,7 +230,7 @@ class LineStreams:
         """It has, or was given up. Each time it may take longer: perhaps all are slow."""
         if self.silent_at is not None:
             is_late = time.monotonic() >= self.silent_at
-            self._patience_s = min(2 * self._patience_s, PATIENCE_MAX_S) if is_late else SILENCE_S
+            self._patience_s = min(2 * self._patience_s, MAX_TIMEOUT_S) if is_late else SILENCE_S
             self.silent_at = None
 
     def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
@@ -249,7 +249,7 @@ class LineStreams:
     def check(self) -> None:
         """Raises Expired when that is due."""
         if self.until is not None and time.monotonic() >= self.until:
-            raise Expired
+            raise WaitExpired
 
     def _left_s(self, limit_s: float | None) -> float | None:
         """What is left of a limit."""
@@ -260,7 +260,7 @@ class LineStreams:
 
 
 class _Expecting:
-    def __init__(self, streams: LineStreams) -> None:
+    def __init__(self, streams: BlockingStreams) -> None:
         self._streams = streams
 
     def __enter__(self) -> None:
@@ -271,7 +271,7 @@ class _Expecting:
 
 
 class _Within:
-    def __init__(self, streams: LineStreams, seconds: float | None) -> None:
+    def __init__(self, streams: BlockingStreams, seconds: float | None) -> None:
         self._streams = streams
         self._seconds = seconds
         self._before: float | None = None
@@ -291,7 +291,7 @@ class _Within:
         self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
     ) -> None:
         self._streams.until = self._before
-        if kind is Expired and self._is_sooner:
+        if kind is WaitExpired and self._is_sooner:
             raise TimeoutError from None
 
 
@@ -312,11 +312,11 @@ class _Inbox:
         """What is sent is small, and waits in the stream."""
 
 
-class LineCall:
+class BlockingStreamCall:
     """A streaming call on a line of its own; see `OpenCall`. One thread reads; any may send, or
     end it, also the handler of a signal that has interrupted the reader."""
 
-    def __init__(self, line: Line, path: str, fields: Fields, streams: LineStreams) -> None:
+    def __init__(self, line: BlockingConnection, path: str, fields: Fields, streams: BlockingStreams) -> None:
         self._line = line
         self._streams = streams
         self._inbox = _Inbox()

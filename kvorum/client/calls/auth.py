@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 from kvorum.client import api
 from kvorum.client.exceptions import AuthError, EtcdError
-from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.requests import span
 from kvorum.client.values import Permission, Text
 from kvorum.errors import AUTH_NOT_ENABLED, Code
@@ -23,10 +23,10 @@ _KINDS: Final[dict[Access, auth.Permission.Type]] = {
 _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 
 
-class UserCalls:
+class AuthCalls:
     """Who may do what. Each raises EtcdError."""
 
-    _core: Asks
+    _core: UnaryCore
 
     async def enable_auth(self, *, timeout: Timeout = ...) -> None:
         """From now on everybody must log in. There must be a user `root` with the role `root`."""

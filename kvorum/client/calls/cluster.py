@@ -8,16 +8,16 @@ from collections.abc import Sequence
 from kvorum.client import api, values
 from kvorum.client.exceptions import NotLeader, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
-from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.values import Alarm, Member, Snapshot, Status, StoreHash
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 
 
-class AdministrationCalls:
+class ClusterCalls:
     """What operators do. Each raises EtcdError."""
 
-    _core: Asks
+    _core: UnaryCore
 
     async def members(self, *, serializable: bool = False, timeout: Timeout = ...) -> tuple[Member, ...]:
         """The members of the cluster. `serializable`: as the member that is asked knows them."""

@@ -9,7 +9,7 @@ from kvorum import errors
 from kvorum.client import api, values
 from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.exceptions import Conflict, LeaseNotFound
-from kvorum.client.interfaces import Asks, Timeout
+from kvorum.client.interfaces import Timeout, UnaryCore
 from kvorum.client.requests import LeaseId, Sort, lease_id, put_request, range_request, span
 from kvorum.client.values import Deleted, KeyValue, LeaseInfo, Page, Text, Written
 from kvorum.pb import rpc_pb2 as rpc
@@ -25,7 +25,7 @@ SCAN_PAGE = 1000
 class KeyCalls:
     """Reads and writes. Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
 
-    _core: Asks
+    _core: UnaryCore
 
     async def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Timeout = ...
@@ -197,7 +197,7 @@ class KeyCalls:
 
 
 async def pages(
-    core: Asks,
+    core: UnaryCore,
     where: tuple[bytes, bytes],
     *,
     revision: int = 0,

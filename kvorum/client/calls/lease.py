@@ -9,12 +9,12 @@ from kvorum import errors
 from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.exceptions import EtcdError, NoSpace
-from kvorum.client.interfaces import Asks, Deadline, Timeout
+from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.errors import Status
 from kvorum.pb import rpc_pb2 as rpc
 
 
-async def grant(core: Asks, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
+async def grant(core: UnaryCore, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
     """Make a lease. Its number is chosen here, so that one whose answer was lost is found again."""
     chosen = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=chosen)
@@ -22,12 +22,12 @@ async def grant(core: Asks, ttl: int, id: int = 0, timeout: Timeout = ...) -> rp
     return reply if reply is not None else rpc.LeaseGrantResponse(ID=chosen, TTL=ttl)
 
 
-async def revoke(core: Asks, id: int, timeout: Timeout = ...) -> None:
+async def revoke(core: UnaryCore, id: int, timeout: Timeout = ...) -> None:
     """End a lease. Raises LeaseNotFound."""
     await _once(core, api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=id), errors.LEASE_NOT_FOUND, timeout)
 
 
-async def _once(core: Asks, method: Method[Any, Any], request: Any, done: Status, timeout: Timeout) -> Any:
+async def _once(core: UnaryCore, method: Method[Any, Any], request: Any, done: Status, timeout: Timeout) -> Any:
     """The reply; None if `done` shows that an earlier try, whose answer was lost, has succeeded."""
     deadline = Deadline(core.limit(timeout))
     in_doubt = False

@@ -19,7 +19,7 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 
-class CoreView(Core):
+class CoreLayer(Core):
     """Does everything by another core, whose connections it shares. Closing it closes nothing."""
 
     def __init__(self, whole: Core) -> None:

@@ -11,7 +11,7 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
-from kvorum.client.layers.base import CoreView
+from kvorum.client.layers.base import CoreLayer
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.ranges import FROM_KEY, end_of_prefix
@@ -77,7 +77,7 @@ class Prefix:
                 self.out_of((event.kv, event.prev_kv) if event.HasField("prev_kv") else (event.kv,))
 
 
-class PrefixedCore(CoreView):
+class PrefixedCore(CoreLayer):
     """The calls of another core, within a prefix."""
 
     def __init__(self, whole: Core, prefix: bytes) -> None:

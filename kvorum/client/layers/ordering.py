@@ -18,7 +18,7 @@ from kvorum.client.core import PAUSE_S, Core
 from kvorum.client.exceptions import RolledBack, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import Deadline, Timeout
-from kvorum.client.layers.base import CoreView
+from kvorum.client.layers.base import CoreLayer
 from kvorum.client.rollback import is_rolled_back
 from kvorum.errors import Code
 
@@ -28,7 +28,7 @@ R = TypeVar("R", bound=Message)
 TRIES_PER_ENDPOINT: Final = 5
 
 
-class OrderedCore(CoreView):
+class OrderedCore(CoreLayer):
     """The calls of another core, in the order of revisions."""
 
     def __init__(self, whole: Core) -> None:

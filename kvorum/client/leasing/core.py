@@ -12,9 +12,9 @@ from kvorum.client.api import Method
 from kvorum.client.core import LOGINS, Core
 from kvorum.client.exceptions import TOKEN_REFUSED, fault, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
-from kvorum.client.layers.base import CoreView
+from kvorum.client.layers.base import CoreLayer
 from kvorum.client.leasing.guards import LeasingKeys
-from kvorum.client.leasing.transport import LeasingWay
+from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.client.settings import PythonLog
 from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
@@ -26,13 +26,13 @@ R = TypeVar("R", bound=Message)
 LEASED: Final = (api.RANGE.path, api.PUT.path, api.DELETE_RANGE.path, api.TXN.path)
 
 
-class LeasingCore(CoreView):
+class LeasingCore(CoreLayer):
     """The calls of another core, by the leasing protocol."""
 
     def __init__(self, whole: Core, prefix: bytes) -> None:
         super().__init__(whole)
         self._keys = LeasingKeys(b"", prefix)
-        self._way: LeasingWay | None = None
+        self._way: LeasingTransport | None = None
 
     async def close(self) -> None:
         """Give up what is owned: writers elsewhere need not wait."""
@@ -70,11 +70,11 @@ class LeasingCore(CoreView):
                 continue
             raise fault(code, text, "", path != api.RANGE.path and may_be_applied(code, text))
 
-    def _started(self) -> LeasingWay:
+    def _started(self) -> LeasingTransport:
         """The session begins with the first call."""
         if self._way is None:
             loop = asyncio.get_running_loop()
-            self._way = LeasingWay(
+            self._way = LeasingTransport(
                 _Shown(self._whole, self._whole.upstream),
                 self._keys,
                 now=loop.time,
@@ -112,7 +112,7 @@ class _Shown:
         self._upstream.flush()
 
 
-async def _through(way: LeasingWay, path: str, message: bytes, timeout_s: float | None) -> tuple[int, str, bytes]:
+async def _through(way: LeasingTransport, path: str, message: bytes, timeout_s: float | None) -> tuple[int, str, bytes]:
     """How a call ended."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 

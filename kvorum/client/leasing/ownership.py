@@ -32,7 +32,7 @@ BLOCKED_S: Final = 2.0
 """A key that a writer elsewhere has asked for is not acquired again for this long, as at the reference."""
 
 
-class Owned:
+class OwnedKey:
     """An owned key."""
 
     __slots__ = ("known_at", "reply", "revision", "writing")
@@ -52,7 +52,7 @@ class Ownership:
     """The owned keys. Revisions are the cluster's; time is in seconds on any clock that does not go back."""
 
     def __init__(self) -> None:
-        self._owned: OrderedDict[bytes, Owned] = OrderedDict()
+        self._owned: OrderedDict[bytes, OwnedKey] = OrderedDict()
         self._acquiring: set[bytes] = set()
         # key -> (revision, until when it is not acquired), the earliest first
         self._ended: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
@@ -101,7 +101,7 @@ class Ownership:
         revision = header.revision
         if lease != self.lease or revision <= self._forgotten or (ended is not None and revision <= ended[0]):
             return None  # it has ended again before the answer came
-        self._owned[key] = Owned(revision, revision, reply_of(header, kv))
+        self._owned[key] = OwnedKey(revision, revision, reply_of(header, kv))
         if len(self._owned) <= MAX_OWNED:
             return None
         oldest, owned = self._owned.popitem(last=False)

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.ownership import Ownership
-from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.interfaces import Transport
 from kvorum.client.transport.replies import read_as
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
@@ -48,7 +48,7 @@ LEAVE_S: Final = 1.0
 """What the cluster has to hear that what was owned is given up, before whoever owned it goes."""
 
 
-class LeasingUpstream(Way, Protocol):
+class LeasingUpstream(Transport, Protocol):
     """What is used of the way to the cluster."""
 
     def flush(self) -> None:

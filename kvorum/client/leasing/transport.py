@@ -51,7 +51,7 @@ _WHO: Final = frozenset((b"token", b"authorization", b"hasleader"))
 known there."""
 
 
-class LeasingWay:
+class LeasingTransport:
     """An upstream through the leasing protocol. All writers of the keys must keep to it, with the same prefix."""
 
     def __init__(
@@ -213,7 +213,7 @@ class _Write:
 
     def __init__(
         self,
-        way: LeasingWay,
+        way: LeasingTransport,
         operation: RequestOp,
         keys: list[bytes],
         ranges: list[Range],

@@ -12,7 +12,7 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import PAUSE_MAX_S, Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
-from kvorum.client.recipes.protocol import NextEvent, Steps, Tell
+from kvorum.client.recipes.protocol import NextEvent, Notify, Steps
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
@@ -40,7 +40,7 @@ async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None
                         answer = await first_event(core, want)
                 except TimeoutError:
                     raise LockTimeout("somebody else holds it", Code.DEADLINE_EXCEEDED) from None
-            elif not isinstance(want, Tell):
+            elif not isinstance(want, Notify):
                 try:
                     answer = await insist(core, _METHODS[type(want)], want, give_up_at)
                 except EtcdError as refusal:

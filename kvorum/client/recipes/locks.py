@@ -25,7 +25,7 @@ from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Condition, Key, Put, Txn
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.driver import carry_out, first_event, insist
-from kvorum.client.recipes.protocol import NextEvent, Place, Steps
+from kvorum.client.recipes.protocol import NextEvent, QueueEntry, Steps
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.errors import ApiError
 from kvorum.pb import rpc_pb2 as rpc
@@ -43,7 +43,7 @@ class AsyncHold:
         core: Core,
         new_lease: Callable[[], AsyncLease],
         name: Text,
-        steps: Callable[[int], Steps[Place]],
+        steps: Callable[[int], Steps[QueueEntry]],
         wait: float | None,
     ) -> None:
         self._core = core
@@ -51,7 +51,7 @@ class AsyncHold:
         self._lease = new_lease()
         self._steps = steps
         self._wait_s = wait
-        self._place: Place | None = None
+        self._place: QueueEntry | None = None
         self._body: asyncio.Task[object] | None = None
         self._cancelled_before = 0
         self._interrupted = False
@@ -170,7 +170,7 @@ class AsyncHold:
             self._interrupted = True
             self._body.cancel()
 
-    def _held_place(self) -> Place:
+    def _held_place(self) -> QueueEntry:
         if self._place is None:
             raise LockError(f"{self.name!r} is not held")
         return self._place
@@ -202,7 +202,7 @@ def shared_lock(
 ) -> AsyncLock:
     """One of a name that readers share, not yet held."""
 
-    def take(lease: int) -> Steps[Place]:
+    def take(lease: int) -> Steps[QueueEntry]:
         return protocol.acquire_shared(to_bytes(name), lease, time.time_ns(), write=write)
 
     return AsyncLock(core, new_lease, name, take, wait)
@@ -233,7 +233,7 @@ async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
     steps = protocol.observe(to_bytes(name))
     want = next(steps)
     while True:
-        if isinstance(want, protocol.Tell):
+        if isinstance(want, protocol.Notify):
             yield values.key_value(want.reply.kv)  # type: ignore[attr-defined]
             want = steps.send(None)
         elif isinstance(want, NextEvent):

@@ -4,7 +4,7 @@ A recipe is a generator without I/O. It yields what it wants and is sent the ans
 
 - a request of the API: its reply, or ApiError is thrown where the call failed;
 - `NextEvent`: a WatchResponse;
-- `Tell`: nothing; this is for whoever began the recipe.
+- `Notify`: nothing; this is for whoever began the recipe.
 
 To give a recipe up, throw ApiError in place of an event, or of a Tell that nobody hears; it then asks for what tidies
 up after it and raises the error. A request is always answered, so that a recipe knows what it has written.
@@ -61,19 +61,19 @@ class NextEvent(NamedTuple):
     watches: tuple[WatchCreateRequest, ...]
 
 
-class Tell(NamedTuple):
+class Notify(NamedTuple):
     """News for the caller."""
 
     reply: Message
 
 
-Want = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | NextEvent | Tell
+Want = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | NextEvent | Notify
 T = TypeVar("T")
 Steps = Generator[Want, Any, T]
 Recipe = Steps[None]
 
 
-class Place(NamedTuple):
+class QueueEntry(NamedTuple):
     """A caller's place in the queue under a name: the order is that of the revisions at which keys were created."""
 
     prefix: bytes
@@ -91,14 +91,14 @@ def lock(name: bytes, lease: int) -> Recipe:
     place = yield from _enter(name, lease, b"")
     try:
         header = place.header if place.is_first else (yield from _wait(place, SESSION_EXPIRED))
-        yield Tell(LockResponse(header=header, key=place.key))
+        yield Notify(LockResponse(header=header, key=place.key))
     except ApiError:
         if place.is_new or not place.is_first:
             yield from _leave(place)
         raise
 
 
-def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[Place]:
+def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[QueueEntry]:
     """The caller's place under a name once it is the first: a lock, or with a value an election.
 
     For who has a lease for this alone: to give it up, at any time, is to end the lease.
@@ -111,7 +111,7 @@ def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[Place]:
     return place
 
 
-def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps[Place]:
+def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps[QueueEntry]:
     """The same for a read-write lock: readers wait for the writers who came before them, writers for everybody.
 
     `stamp` is the time in nanoseconds since 1970, by which these keys are named.
@@ -132,12 +132,12 @@ def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps
             revision = found.create_revision
             break
         stamp += 1
-    place = Place(prefix, key, lease, revision, b"", True, False, reply.header)
+    place = QueueEntry(prefix, key, lease, revision, b"", True, False, reply.header)
     yield from _wait(place, SESSION_EXPIRED, prefix if write else prefix + b"write/")
     return place
 
 
-def until_lost(place: Place) -> Recipe:
+def until_lost(place: QueueEntry) -> Recipe:
     """Returns once the holder's key has been deleted."""
     while True:
         reply = yield RangeRequest(key=place.key)
@@ -149,7 +149,7 @@ def until_lost(place: Place) -> Recipe:
 def unlock(key: bytes) -> Recipe:
     """Tells an UnlockResponse (LE11)."""
     reply = yield DeleteRangeRequest(key=key)
-    yield Tell(UnlockResponse(header=reply.header))
+    yield Notify(UnlockResponse(header=reply.header))
 
 
 def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
@@ -161,7 +161,7 @@ def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
             yield from _put_as(leader, value)
         if not place.is_first:
             yield from _wait(place, NOT_LEADER)
-        yield Tell(CampaignResponse(header=place.header, leader=leader))
+        yield Notify(CampaignResponse(header=place.header, leader=leader))
     except ApiError:
         if place.is_new or not place.is_first:
             yield from _leave(place)
@@ -176,7 +176,7 @@ def proclaim(leader: LeaderKey | None, value: bytes) -> Recipe:
         lease = yield from _session(0)
         leader = LeaderKey(name=leader.name, key=leader.key, rev=leader.rev, lease=lease)
     header = yield from _put_as(leader, value)
-    yield Tell(ProclaimResponse(header=header))
+    yield Notify(ProclaimResponse(header=header))
 
 
 def resign(leader: LeaderKey | None) -> Recipe:
@@ -184,7 +184,7 @@ def resign(leader: LeaderKey | None) -> Recipe:
     if leader is None:
         raise ApiError(LEADER_MISSING)
     reply = yield _if_still(leader.key, leader.rev, _delete(leader.key))
-    yield Tell(ResignResponse(header=reply.header))
+    yield Notify(ResignResponse(header=reply.header))
 
 
 def leader_of(name: bytes) -> Recipe:
@@ -192,7 +192,7 @@ def leader_of(name: bytes) -> Recipe:
     reply = yield _oldest(name + b"/")
     if not reply.kvs:
         raise ApiError(NO_LEADER)
-    yield Tell(LeaderResponse(header=reply.header, kv=reply.kvs[0]))
+    yield Notify(LeaderResponse(header=reply.header, kv=reply.kvs[0]))
 
 
 def observe(name: bytes) -> Recipe:
@@ -218,7 +218,7 @@ def observe(name: bytes) -> Recipe:
                 continue
             header, leader = reply.header, reply.events[0].kv
         while True:
-            yield Tell(LeaderResponse(header=header, kv=leader))
+            yield Notify(LeaderResponse(header=header, kv=leader))
             reply = yield NextEvent((WatchCreateRequest(key=leader.key, start_revision=header.revision + 1),))
             if not reply.events or reply.events[0].type == Event.DELETE:
                 break
@@ -232,7 +232,7 @@ def _session(lease: int) -> Steps[int]:
     return int(granted.ID)
 
 
-def _enter(name: bytes, lease: int, value: bytes) -> Steps[Place]:
+def _enter(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
     """Takes a place, or finds the one that the lease has already."""
     lease = yield from _session(lease)
     prefix = name + b"/"
@@ -249,10 +249,10 @@ def _enter(name: bytes, lease: int, value: bytes) -> Steps[Place]:
         revision, value = own.create_revision, own.value
     (first,) = reply.responses[1].response_range.kvs
     is_first = first.create_revision == revision
-    return Place(prefix, key, lease, revision, value, reply.succeeded, is_first, reply.header)
+    return QueueEntry(prefix, key, lease, revision, value, reply.succeeded, is_first, reply.header)
 
 
-def _wait(place: Place, lost: Status, among: bytes | None = None) -> Steps[ResponseHeader]:
+def _wait(place: QueueEntry, lost: Status, among: bytes | None = None) -> Steps[ResponseHeader]:
     """Returns when all who came before have left, or those with the prefix `among`; raises `lost` when the caller's own
     key is gone.
 
@@ -289,7 +289,7 @@ def _wait(place: Place, lost: Status, among: bytes | None = None) -> Steps[Respo
         )
 
 
-def _leave(place: Place) -> Recipe:
+def _leave(place: QueueEntry) -> Recipe:
     """Gives the place back. Where that fails its lease will end it, and the caller hears why it had to leave."""
     with suppress(ApiError):
         yield _if_still(place.key, place.revision, _delete(place.key))

@@ -28,7 +28,7 @@ def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
     return tuple(found)
 
 
-class Sync:
+class EndpointSync:
     """Asks each `interval_s`. A list that cannot be had, or is empty, changes nothing."""
 
     def __init__(self, upstream: Upstream, interval_s: float, logger: Logger) -> None:

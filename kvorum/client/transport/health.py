@@ -37,7 +37,7 @@ def serves(code: int, text: str) -> bool:
     return code not in _SILENT and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
-class Probes:
+class HealthProber:
     """Probes all endpoints of an upstream while it has more than one: with one there is nothing to choose."""
 
     def __init__(self, upstream: Upstream) -> None:
@@ -78,13 +78,13 @@ ANSWER_S: Final = 1.0
 """What a member has to answer a small read."""
 
 
-class Silence:
+class FailureDetector:
     """Watches over one upstream while something is under way: `with silence` around each call."""
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
         self._loop = asyncio.get_running_loop()
-        self.under_way = 0
+        self.in_flight = 0
         self.answered = True
         """Whether a call has ended since the last look, or none was under way then."""
         self._answered_at = 0.0
@@ -96,12 +96,12 @@ class Silence:
 
     def __enter__(self) -> None:
         """A call has begun that is to be answered soon. `Core.ask` has these lines too."""
-        self.under_way += 1
+        self.in_flight += 1
         if self.timer is None:
             self.look_soon()
 
     def __exit__(self, *error: object) -> None:
-        self.under_way -= 1
+        self.in_flight -= 1
         self.answered = True
 
     def look_soon(self) -> None:
@@ -118,7 +118,7 @@ class Silence:
         self.timer = None
         if self._closed:
             return
-        if not self.under_way:
+        if not self.in_flight:
             self.answered = True
             return
         now = self._loop.time()

@@ -8,10 +8,10 @@ from typing import Protocol
 from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 
 Call = Callable[[str, bytes, UnaryDone, Fields, float | None], object]
-"""(path, message, done, metadata, timeout_s): see `UnaryCalls.call`."""
+"""(path, message, done, metadata, timeout_s): see `UnaryTransport.call`."""
 
 
-class UnaryCalls(Protocol):
+class UnaryTransport(Protocol):
     """Unary calls to the cluster; see `Upstream`."""
 
     def call(
@@ -36,15 +36,15 @@ class Stream(Protocol):
         """End it; its handler is told CANCELLED."""
 
 
-class Calls(UnaryCalls, Protocol):
-    """`UnaryCalls`, and streams of which no more is used than that."""
+class BasicTransport(UnaryTransport, Protocol):
+    """`UnaryTransport`, and streams of which no more is used than that."""
 
     def open(self, path: str, handler: CallHandler, metadata: Fields | None = None, /) -> Stream:
-        """A stream to the endpoint in use; see `Way`."""
+        """A stream to the endpoint in use; see `Transport`."""
 
 
-class Way(UnaryCalls, Protocol):
-    """`UnaryCalls`, and streams; see `Upstream`."""
+class Transport(UnaryTransport, Protocol):
+    """`UnaryTransport`, and streams; see `Upstream`."""
 
     def open(
         self, path: str, handler: CallHandler, metadata: Fields | None = None, timeout_s: float | None = None, /

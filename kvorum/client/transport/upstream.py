@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health
 from kvorum.client.transport.replies import unreadable
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
-from kvorum.methods import REPEATABLE as REPEATABLE
+from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
 from kvorum.wire.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, UnaryClientCall, UnaryDone
 from kvorum.wire.client import Channel, GivenMetadata
@@ -28,14 +28,14 @@ from kvorum.wire.log import Log
 PATIENCE_S: Final = 7.0
 """How long a call without an answer is tried again: as long as a member waits for its cluster (P12)."""
 
-SAY_AGAIN_S: Final = 10.0
+LOG_AGAIN_S: Final = 10.0
 """Between two lines that say of one endpoint, with the same reason, that it cannot be reached."""
 
 RETIRE_S: Final = 5.0
 """How long calls may go on at an endpoint that has left the cluster."""
 
 
-class Dialing(NamedTuple):
+class DialOptions(NamedTuple):
     """How connections to members are made."""
 
     limits: ClientLimits
@@ -46,7 +46,7 @@ class Dialing(NamedTuple):
     server_name: str | None = None
 
 
-class Ticket(UnaryClientCall):
+class PendingCall(UnaryClientCall):
     """A unary call under way."""
 
     __slots__ = ("answers", "channel", "give_up_at", "pinned", "upstream")
@@ -65,7 +65,7 @@ class Ticket(UnaryClientCall):
             super().finish(code, text, trailers)
 
 
-class Awaited(Ticket):
+class AwaitableCall(PendingCall):
     """A unary call that a coroutine waits for: `await ticket` returns when it has ended, and `code` and `text` say how.
 
     To tasks it is a future. One of asyncio's own would have the loop take another turn between the answer and the
@@ -77,7 +77,7 @@ class Awaited(Ticket):
 
     code: int
     text: str
-    _wake: Callable[[Awaited], object]
+    _wake: Callable[[AwaitableCall], object]
     _context: Context
     _cancelled: bool
 
@@ -111,7 +111,7 @@ class Awaited(Ticket):
 
     # What tasks do with a future.
 
-    def __await__(self) -> Generator[Awaited, None, None]:
+    def __await__(self) -> Generator[AwaitableCall, None, None]:
         self._asyncio_future_blocking = True
         self._cancelled = False
         return iter((self,))  # type: ignore[return-value]  # as good here as a generator, and faster
@@ -119,7 +119,7 @@ class Awaited(Ticket):
     def get_loop(self) -> asyncio.AbstractEventLoop:
         return self.upstream.loop
 
-    def add_done_callback(self, wake: Callable[[Awaited], object], *, context: Context) -> None:
+    def add_done_callback(self, wake: Callable[[AwaitableCall], object], *, context: Context) -> None:
         self._wake = wake
         self._context = context
 
@@ -157,7 +157,7 @@ class Upstream:
     def __init__(
         self,
         endpoints: Endpoints,
-        dialing: Dialing,
+        dialing: DialOptions,
         logger: Log,
     ) -> None:
         self.endpoints = endpoints
@@ -199,11 +199,11 @@ class Upstream:
         metadata: Fields | None = None,
         timeout_s: float | None = None,
         endpoint: Endpoint | None = None,
-    ) -> Ticket:
+    ) -> PendingCall:
         """A unary call; `done` gets (code, text, message), never within this call. With an endpoint it goes only
         there."""
         now = self.loop.time()
-        ticket = Ticket(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
+        ticket = PendingCall(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
         self._launch(ticket, endpoint, now)
         return ticket
 
@@ -215,9 +215,9 @@ class Upstream:
         now: float,
         deadline_at: float | None,
         endpoint: Endpoint | None = None,
-    ) -> Awaited:
+    ) -> AwaitableCall:
         """The same for a coroutine, which must await it at once. Times are the loop's."""
-        ticket = Awaited(path, metadata, deadline_at, message, _untold)
+        ticket = AwaitableCall(path, metadata, deadline_at, message, _untold)
         self._launch(ticket, endpoint, now)
         return ticket
 
@@ -316,7 +316,7 @@ class Upstream:
 
     # Within.
 
-    def _launch(self, ticket: Ticket, endpoint: Endpoint | None, now: float) -> None:
+    def _launch(self, ticket: PendingCall, endpoint: Endpoint | None, now: float) -> None:
         ticket.upstream = self
         ticket.give_up_at = 0.0
         ticket.answers = 0
@@ -324,19 +324,19 @@ class Upstream:
         ticket.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
         channel.launch(ticket, now)
 
-    def try_again(self, ticket: Ticket) -> bool:
+    def try_again(self, ticket: PendingCall) -> bool:
         """A call ended with UNAVAILABLE: whether it has been sent again."""
         if self._closed or ticket.pinned:
             return False
         if ticket.head is not None:
             # The member itself said so: another may know better, and each is asked once.
             ticket.answers += 1
-            if ticket.path not in REPEATABLE or ticket.answers >= len(self.endpoints.all):
+            if ticket.path not in IDEMPOTENT or ticket.answers >= len(self.endpoints.all):
                 return False
             endpoint = self._endpoint_of.get(ticket.channel)
             others = [one for one in self.endpoints.all if one != endpoint]
             channel = self.channel(others[(ticket.answers - 1) % len(others)])
-        elif ticket.connection is not None and ticket.path not in REPEATABLE:
+        elif ticket.connection is not None and ticket.path not in IDEMPOTENT:
             return False  # it may have been acted on
         else:
             channel = self._channel
@@ -350,7 +350,7 @@ class Upstream:
         channel.launch(ticket, now)
         return True
 
-    def try_voter(self, ticket: Ticket) -> bool:
+    def try_voter(self, ticket: PendingCall) -> bool:
         """A learner has rejected a call, without executing it: whether it has been sent to another endpoint."""
         endpoint = self._endpoint_of.get(ticket.channel)
         ticket.answers += 1
@@ -374,7 +374,7 @@ class Upstream:
     def _say(self, endpoint: Endpoint, reason: str) -> None:
         now = self.loop.time()
         said = self._said.get(endpoint)
-        if said is None or said[0] != reason or now >= said[1] + SAY_AGAIN_S:
+        if said is None or said[0] != reason or now >= said[1] + LOG_AGAIN_S:
             self._said[endpoint] = (reason, now)
             self._logger.warn("an endpoint cannot be reached", endpoint=endpoint.address, error=reason)
 

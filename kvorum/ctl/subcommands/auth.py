@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, raw
 from kvorum.ctl.text.printers import fields_header, truth
@@ -39,13 +39,13 @@ from kvorum.ranges import FROM_KEY, end_of_prefix
 _KINDS: Final = {"read": Permission.READ, "write": Permission.WRITE, "readwrite": Permission.READWRITE}
 
 
-def _arguments(call: Call, count: int, otherwise: str) -> list[str]:
+def _arguments(call: Invocation, count: int, otherwise: str) -> list[str]:
     if len(call.given.arguments) != count:
-        raise Failed(otherwise, EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(otherwise, EXIT_BAD_ARGUMENTS)
     return call.given.arguments
 
 
-def _change(call: Call, request: Any, done: str) -> None:
+def _change(call: Invocation, request: Any, done: str) -> None:
     """A request whose reply has nothing but a header."""
     session = Session(call)
     reply = session.ask(request)
@@ -55,19 +55,19 @@ def _change(call: Call, request: Any, done: str) -> None:
 # Users.
 
 
-def new_password(call: Call, name: str) -> str:
+def new_password(call: Invocation, name: str) -> str:
     """From the terminal, twice, or the first word of standard input."""
     if not call.given["interactive"]:
         return next(iter(line().split()), "")
     first = ask(f"Password of {name}: ")
     if not first:
-        raise Failed("empty password", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("empty password", EXIT_BAD_ARGUMENTS)
     if ask(f"Type password of {name} again for confirmation: ") != first:
-        raise Failed("given passwords are different", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("given passwords are different", EXIT_BAD_ARGUMENTS)
     return first
 
 
-def user_add(call: Call) -> None:
+def user_add(call: Invocation) -> None:
     """Runs `user add`."""
     (name,) = _arguments(call, 1, "user add command requires user name as its argument")
     password = ""
@@ -77,37 +77,37 @@ def user_add(call: Call) -> None:
     elif not options.no_password:
         name, colon, password = name.partition(":")
         if not name:
-            raise Failed("empty user name is not allowed", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed("empty user name is not allowed", EXIT_BAD_ARGUMENTS)
         if not colon:
             password = new_password(call, name)
     _change(call, AuthUserAddRequest(name=name, password=password, options=options), f"User {name} created")
 
 
-def user_delete(call: Call) -> None:
+def user_delete(call: Invocation) -> None:
     """Runs `user delete`."""
     (name,) = _arguments(call, 1, "user delete command requires user name as its argument")
     _change(call, AuthUserDeleteRequest(name=name), f"User {name} deleted")
 
 
-def user_password(call: Call) -> None:
+def user_password(call: Invocation) -> None:
     """Runs `user passwd`."""
     (name,) = _arguments(call, 1, "user passwd command requires user name as its argument")
     _change(call, AuthUserChangePasswordRequest(name=name, password=new_password(call, name)), "Password updated")
 
 
-def user_grant(call: Call) -> None:
+def user_grant(call: Invocation) -> None:
     """Runs `user grant-role`."""
     name, role = _arguments(call, 2, "user grant command requires user name and role name as its argument")
     _change(call, AuthUserGrantRoleRequest(user=name, role=role), f"Role {role} is granted to user {name}")
 
 
-def user_revoke(call: Call) -> None:
+def user_revoke(call: Invocation) -> None:
     """Runs `user revoke-role`."""
     name, role = _arguments(call, 2, "user revoke-role requires user name and role name as its argument")
     _change(call, AuthUserRevokeRoleRequest(name=name, role=role), f"Role {role} is revoked from user {name}")
 
 
-def user_get(call: Call) -> None:
+def user_get(call: Invocation) -> None:
     """Runs `user get`."""
     (name,) = _arguments(call, 1, "user get command requires user name as its argument")
     session = Session(call)
@@ -121,7 +121,7 @@ def user_get(call: Call) -> None:
         _show_role(session, role, session.ask(AuthRoleGetRequest(role=role)))
 
 
-def user_list(call: Call) -> None:
+def user_list(call: Invocation) -> None:
     """Runs `user list`."""
     _arguments(call, 0, "user list command requires no arguments")
     session = Session(call)
@@ -132,19 +132,19 @@ def user_list(call: Call) -> None:
 # Roles.
 
 
-def role_add(call: Call) -> None:
+def role_add(call: Invocation) -> None:
     """Runs `role add`."""
     (role,) = _arguments(call, 1, "role add command requires role name as its argument")
     _change(call, AuthRoleAddRequest(name=role), f"Role {role} created")
 
 
-def role_delete(call: Call) -> None:
+def role_delete(call: Invocation) -> None:
     """Runs `role delete`."""
     (role,) = _arguments(call, 1, "role delete command requires role name as its argument")
     _change(call, AuthRoleDeleteRequest(role=role), f"Role {role} deleted")
 
 
-def role_get(call: Call) -> None:
+def role_get(call: Invocation) -> None:
     """Runs `role get`."""
     (role,) = _arguments(call, 1, "role get command requires role name as its argument")
     session = Session(call)
@@ -177,7 +177,7 @@ def _span(permission: Permission) -> bytes:
     return text + (b" (prefix " + key + b")" if key and end == end_of_prefix(key) else b"")
 
 
-def role_list(call: Call) -> None:
+def role_list(call: Invocation) -> None:
     """Runs `role list`."""
     _arguments(call, 0, "role list command requires no arguments")
     session = Session(call)
@@ -190,17 +190,17 @@ def role_list(call: Call) -> None:
     )
 
 
-def _range(call: Call, least: int, otherwise: str) -> tuple[bytes, bytes]:
+def _range(call: Invocation, least: int, otherwise: str) -> tuple[bytes, bytes]:
     """The keys that the arguments behind the first `least` - 1 name."""
     given = call.given
     if len(given.arguments) < least:
-        raise Failed(otherwise, EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(otherwise, EXIT_BAD_ARGUMENTS)
     key, *more = given.arguments[least - 1 :]
     if given["prefix"] and given["from-key"]:
-        raise Failed("--from-key and --prefix flags are mutually exclusive", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--from-key and --prefix flags are mutually exclusive", EXIT_BAD_ARGUMENTS)
     for flag in ("prefix", "from-key"):
         if more and given[flag]:
-            raise Failed(f"unexpected endkey argument with --{flag} flag", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed(f"unexpected endkey argument with --{flag} flag", EXIT_BAD_ARGUMENTS)
     if given["from-key"] or (given["prefix"] and not key):
         return raw(key) or b"\0", FROM_KEY
     if given["prefix"]:
@@ -208,19 +208,19 @@ def _range(call: Call, least: int, otherwise: str) -> tuple[bytes, bytes]:
     return raw(key), raw(more[0]) if more else b""
 
 
-def role_grant(call: Call) -> None:
+def role_grant(call: Invocation) -> None:
     """Runs `role grant-permission`."""
     key, end = _range(
         call, 3, "role grant command requires role name, permission type, and key [endkey] as its argument"
     )
     role, kind = call.given.arguments[:2]
     if kind.lower() not in _KINDS:
-        raise Failed(f"invalid permission type: {kind}", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"invalid permission type: {kind}", EXIT_BAD_ARGUMENTS)
     permission = Permission(permType=_KINDS[kind.lower()], key=key, range_end=end)
     _change(call, AuthRoleGrantPermissionRequest(name=role, perm=permission), f"Role {role} updated")
 
 
-def role_revoke(call: Call) -> None:
+def role_revoke(call: Invocation) -> None:
     """Runs `role revoke-permission`."""
     key, end = _range(call, 2, "role revoke-permission command requires role name and key [endkey] as its argument")
     role, shown_key, *_ = call.given.arguments
@@ -238,7 +238,7 @@ def role_revoke(call: Call) -> None:
 # Authentication.
 
 
-def auth_status(call: Call) -> None:
+def auth_status(call: Invocation) -> None:
     """Runs `auth status`."""
     _arguments(call, 0, "auth status command does not accept any arguments")
     session = Session(call)
@@ -249,7 +249,7 @@ def auth_status(call: Call) -> None:
     )
 
 
-def auth_enable(call: Call) -> None:
+def auth_enable(call: Invocation) -> None:
     """Runs `auth enable`; makes the role that it needs, and gives it to the user root."""
     _arguments(call, 0, "auth enable command does not accept any arguments")
     session = Session(call)
@@ -260,7 +260,7 @@ def auth_enable(call: Call) -> None:
         try:
             session.ask(AuthEnableRequest())
             break
-        except Failed as error:
+        except CommandFailed as error:
             mend = missing.pop(error.text, None)
             if mend is None:
                 raise
@@ -271,12 +271,12 @@ def auth_enable(call: Call) -> None:
 def _make_root(session: Session) -> None:
     try:
         session.ask(AuthRoleGetRequest(role="root"))
-    except Failed:
+    except CommandFailed:
         session.ask(AuthRoleAddRequest(name="root"))
     session.ask(AuthUserGrantRoleRequest(user="root", role="root"))
 
 
-def auth_disable(call: Call) -> None:
+def auth_disable(call: Invocation) -> None:
     """Runs `auth disable`."""
     _arguments(call, 0, "auth disable command does not accept any arguments")
     session = Session(call)

@@ -9,8 +9,8 @@ from contextlib import AsyncExitStack
 from typing import Any, Final
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
-from kvorum.cli.flags import INT64_MAX, Given
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.flags import INT64_MAX, ParsedFlags
 from kvorum.cli.tables import size
 from kvorum.cli.terminal import columns
 from kvorum.client import api
@@ -27,16 +27,16 @@ ROW_OVERHEAD_BYTES: Final = 100
 BUSY_SHARE: Final = 0.9
 
 
-def benchmark(call: Call) -> None:
+def benchmark(call: Invocation) -> None:
     """Runs any of the four subcommands."""
     session = Session(call)
     _validate(call.command.name, session.given)
     asyncio.run(_run(session, f"{session.given['prefix']}{os.urandom(8).hex()}/"))
 
 
-def _validate(name: str, given: Given) -> None:
+def _validate(name: str, given: ParsedFlags) -> None:
     if given.arguments:
-        raise Failed(f"benchmark {name} takes no arguments", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"benchmark {name} takes no arguments", EXIT_BAD_ARGUMENTS)
     bounds = {
         "total": (1, INT64_MAX),
         "rate": (0, INT64_MAX),
@@ -51,11 +51,11 @@ def _validate(name: str, given: Given) -> None:
         if flag in given.flags and not lowest <= given[flag] <= highest:
             bound = f"at least {lowest}" if given[flag] < lowest else f"at most {highest}"
             reason = ", the number of --keys" if flag == "limit" and given[flag] > highest else ""
-            raise Failed(f"--{flag} must be {bound}{reason}", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed(f"--{flag} must be {bound}{reason}", EXIT_BAD_ARGUMENTS)
     if name == "txn" and given["keys"] < given["clients"]:
-        raise Failed("--keys must be at least --clients: each client updates its own keys", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--keys must be at least --clients: each client updates its own keys", EXIT_BAD_ARGUMENTS)
     if name == "range" and given["consistency"] not in ("l", "s"):
-        raise Failed("--consistency must be l (linearizable) or s (serializable)", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--consistency must be l (linearizable) or s (serializable)", EXIT_BAD_ARGUMENTS)
 
 
 async def _run(session: Session, prefix: str) -> None:
@@ -67,7 +67,7 @@ async def _run(session: Session, prefix: str) -> None:
         for number in range(given["connections"] or len(endpoints)):
             connection = await stack.enter_async_context(open_client(session, endpoints[number % len(endpoints)]))
             if await connection.count(prefix=raw(prefix)):  # also connects before the measurement
-                raise Failed(f"prefix {prefix} already has keys")
+                raise CommandFailed(f"prefix {prefix} already has keys")
             connections.append(connection)
         for connection in connections[: len(endpoints)]:
             await _check_quota(session, connection)
@@ -78,7 +78,7 @@ async def _run(session: Session, prefix: str) -> None:
         run = Benchmark(given, connections, prefix, session.timeout_s)
 
         def interrupt() -> None:
-            run.stop(Failed("interrupted", EXIT_INTERRUPTED))
+            run.stop(CommandFailed("interrupted", EXIT_INTERRUPTED))
             sys.stderr.write(f"\nStopping, then deleting {prefix}. Interrupt again to exit immediately.\n")
 
         with on_first_signal(interrupt):
@@ -106,16 +106,16 @@ async def _check_quota(session: Session, connection: AsyncClient) -> None:
         sys.stderr.write(f"Warning: writing {size(needed)} without checking the storage quota: {reason}\n")
     elif 3 * needed > (free := max(0, status.dbSizeQuota - status.dbSize)):
         text = f"the benchmark would write {size(needed)}, over a third of the free storage quota ({size(free)})"
-        raise Failed(text, hint="Lower --total, --keys or --value-size.")
+        raise CommandFailed(text, hint="Lower --total, --keys or --value-size.")
 
 
-async def _clean_up(client: AsyncClient, prefix: str, value_bytes: int, earlier: Failed | None) -> None:
+async def _clean_up(client: AsyncClient, prefix: str, value_bytes: int, earlier: CommandFailed | None) -> None:
     try:
         if await client.count(prefix=raw(prefix)):
             await delete_in_batches(client, prefix, value_bytes)
     except EtcdError as error:
         text = (f"{earlier.text}; " if earlier else "") + f"cleanup failed: {failed(error).text}"
-        raise Failed(text, hint=f"Delete the keys with: kvorumctl del --prefix {shlex.quote(prefix)}") from None
+        raise CommandFailed(text, hint=f"Delete the keys with: kvorumctl del --prefix {shlex.quote(prefix)}") from None
 
 
 def _report(session: Session, run: Benchmark) -> None:

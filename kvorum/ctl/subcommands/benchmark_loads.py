@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing
 from typing import Final
 
 from kvorum import AsyncClient, Conflict, EtcdError
-from kvorum.cli.commands import Failed
-from kvorum.cli.flags import Given
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import CommandFailed
+from kvorum.cli.flags import ParsedFlags
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.ctl.session import failed, raw
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
@@ -58,7 +58,9 @@ class Latencies:
 class Benchmark:
     """One run. It stops at the first failure, so that it adds no load to a cluster in trouble."""
 
-    def __init__(self, given: Given, connections: Sequence[AsyncClient], prefix: str, timeout_s: float | None) -> None:
+    def __init__(
+        self, given: ParsedFlags, connections: Sequence[AsyncClient], prefix: str, timeout_s: float | None
+    ) -> None:
         self._given = given
         self._connections = connections
         self._prefix = raw(prefix)
@@ -69,9 +71,9 @@ class Benchmark:
         self._revisions: dict[int, int] = {}
         self.latencies: dict[str, Latencies] = {}
         self.seconds = self.cpu_s = 0.0
-        self.failure: Failed | None = None
+        self.failure: CommandFailed | None = None
 
-    def stop(self, failure: Failed) -> None:
+    def stop(self, failure: CommandFailed) -> None:
         """Sends no more requests. Those in flight finish, so that none writes a key after the cleanup."""
         self.failure = self.failure or failure
 
@@ -98,7 +100,7 @@ class Benchmark:
         try:
             await work
         except Conflict:
-            self.stop(Failed("another client has changed a key of the benchmark"))
+            self.stop(CommandFailed("another client has changed a key of the benchmark"))
         except EtcdError as error:
             self.stop(failed(error))
 
@@ -118,7 +120,7 @@ class Benchmark:
                 latencies.add(time.monotonic() - start)
                 progress.advance(1)
 
-        with Progress(label, total) as progress:
+        with ProgressBar(label, total) as progress:
             await asyncio.gather(*(self._guarded(work(client)) for client in range(self._given["clients"])))
 
     def _key(self, number: int) -> bytes:
@@ -181,6 +183,6 @@ class Benchmark:
             if done or self.latencies["event"].count > before:
                 last_event_at = time.monotonic()
             elif time.monotonic() - last_event_at > self._timeout_s:
-                self.stop(Failed(f"{len(receivers)} watchers timed out waiting for events"))
+                self.stop(CommandFailed(f"{len(receivers)} watchers timed out waiting for events"))
         for receiver in receivers:
             receiver.cancel()

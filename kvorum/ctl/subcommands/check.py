@@ -13,8 +13,8 @@ from statistics import pstdev
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, Call, Failed
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.metrics import read_metrics, total
 from kvorum.ctl.session import Session
@@ -37,7 +37,7 @@ MEMORY: Final = "process_resident_memory_bytes"
 MIB: Final = 1024 * 1024
 
 
-class Load(NamedTuple):
+class Workload(NamedTuple):
     """How hard a check is."""
 
     writes_per_s: int
@@ -47,14 +47,14 @@ class Load(NamedTuple):
 
 
 _LOADS: Final = {
-    ("s", "small"): Load(150, 50, 10_000),
-    ("m", "medium"): Load(1000, 200, 100_000),
-    ("l", "large"): Load(8000, 500, 1_000_000),
-    ("xl", "xLarge"): Load(15000, 1000, 3_000_000),
+    ("s", "small"): Workload(150, 50, 10_000),
+    ("m", "medium"): Workload(1000, 200, 100_000),
+    ("l", "large"): Workload(8000, 500, 1_000_000),
+    ("xl", "xLarge"): Workload(15000, 1000, 3_000_000),
 }
 
 
-class Stop(Protocol):
+class StopEvent(Protocol):
     """Ends the writes early: an event of threads, or of processes."""
 
     def is_set(self) -> bool: ...
@@ -62,7 +62,7 @@ class Stop(Protocol):
     def set(self) -> None: ...
 
 
-class Times(NamedTuple):
+class WriteResults(NamedTuple):
     """What became of the writes."""
 
     took_s: Sequence[float]
@@ -71,15 +71,15 @@ class Times(NamedTuple):
     all_s: float
 
 
-def load_of(name: str) -> Load:
+def load_of(name: str) -> Workload:
     """The load of that name. Raises Failed."""
     for names, load in _LOADS.items():
         if name in names:
             return load
-    raise Failed(f"unknown load option {name}", EXIT_BAD_FORMAT)
+    raise CommandFailed(f"unknown load option {name}", EXIT_BAD_FORMAT)
 
 
-def verdict(times: Times, load: Load) -> tuple[list[str], bool]:
+def verdict(times: WriteResults, load: Workload) -> tuple[list[str], bool]:
     """What is said of the writes, and whether the cluster passes."""
     lines = _problems(times.errors)
     passed = [not lines]
@@ -100,7 +100,7 @@ def _problems(errors: Counter[str]) -> list[str]:
     return ["FAIL: too many errors", *(f"FAIL: ERROR({text}) -> {count}" for text, count in errors.items())]
 
 
-async def write(client: AsyncClient, prefix: str, clients: int, due: AsyncIterator[int], value: bytes) -> Times:
+async def write(client: AsyncClient, prefix: str, clients: int, due: AsyncIterator[int], value: bytes) -> WriteResults:
     """Write a random key for each number that comes, by so many clients that each wait for their answers."""
     took_s: list[float] = []
     errors: Counter[str] = Counter()
@@ -122,14 +122,14 @@ async def write(client: AsyncClient, prefix: str, clients: int, due: AsyncIterat
     for _ in workers:
         await queue.put(0)
     await asyncio.gather(*workers)
-    return Times(took_s, errors, time.monotonic() - began)
+    return WriteResults(took_s, errors, time.monotonic() - began)
 
 
-async def at_rate(per_s: float, seconds: int, stop: Stop) -> AsyncIterator[int]:
+async def at_rate(per_s: float, seconds: int, stop: StopEvent) -> AsyncIterator[int]:
     """Numbers from 1 on, so many a second."""
     began = time.monotonic()
     number = 0
-    with Progress("writing", seconds) as progress:
+    with ProgressBar("writing", seconds) as progress:
         shown_s = 0
         while (passed_s := time.monotonic() - began) < seconds and not stop.is_set():
             if int(passed_s) > shown_s:
@@ -141,9 +141,9 @@ async def at_rate(per_s: float, seconds: int, stop: Stop) -> AsyncIterator[int]:
             await asyncio.sleep(TICK_S)
 
 
-async def so_many(count: int, stop: Stop) -> AsyncIterator[int]:
+async def so_many(count: int, stop: StopEvent) -> AsyncIterator[int]:
     """Numbers from 1 to `count`."""
-    with Progress("writing", count) as progress:
+    with ProgressBar("writing", count) as progress:
         for number in range(1, count + 1):
             if stop.is_set():
                 return
@@ -151,7 +151,7 @@ async def so_many(count: int, stop: Stop) -> AsyncIterator[int]:
             yield number
 
 
-class Share(NamedTuple):
+class WorkerLoad(NamedTuple):
     """What one process does of a check: Python would be the slow one otherwise."""
 
     access: dict[str, Any]
@@ -163,15 +163,17 @@ class Share(NamedTuple):
     keys: int
 
 
-def shares(access: dict[str, Any], prefix: str, load: Load, seconds: int) -> list[Share]:
+def shares(access: dict[str, Any], prefix: str, load: Workload, seconds: int) -> list[WorkerLoad]:
     """The work of each process."""
     count = min(os.cpu_count() or 1, -(-load.writes_per_s // WRITES_PER_PROCESS))
     return [
-        Share(access, prefix, -(-load.clients // count), load.writes_per_s / count, seconds, -(-load.keys // count))
+        WorkerLoad(
+            access, prefix, -(-load.clients // count), load.writes_per_s / count, seconds, -(-load.keys // count)
+        )
     ] * count
 
 
-def carry_out(all_shares: Sequence[Share], stop: Stop) -> Times:
+def carry_out(all_shares: Sequence[WorkerLoad], stop: StopEvent) -> WriteResults:
     """Do the work, in as many processes; what became of all of it."""
     if len(all_shares) == 1:
         return _share(all_shares[0], stop)
@@ -186,22 +188,24 @@ def carry_out(all_shares: Sequence[Share], stop: Stop) -> Times:
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
     errors = sum([times.errors for times in found], Counter[str]())
-    return Times([took_s for times in found for took_s in times.took_s], errors, max(times.all_s for times in found))
+    return WriteResults(
+        [took_s for times in found for took_s in times.took_s], errors, max(times.all_s for times in found)
+    )
 
 
-_stop: Stop = threading.Event()
+_stop: StopEvent = threading.Event()
 """In a process that does a share: its parent's."""
 
 
-def _stop_by(stop: Stop) -> None:
+def _stop_by(stop: StopEvent) -> None:
     global _stop
     _stop = stop
 
 
-def _share(share: Share, stop: Stop | None = None) -> Times:
+def _share(share: WorkerLoad, stop: StopEvent | None = None) -> WriteResults:
     ended = stop or _stop
 
-    async def work() -> Times:
+    async def work() -> WriteResults:
         due = at_rate(share.writes_per_s, share.seconds, ended) if share.seconds else so_many(share.keys, ended)
         async with AsyncClient(**share.access) as client:
             return await write(client, share.prefix, share.clients, due, VALUE)
@@ -209,9 +213,9 @@ def _share(share: Share, stop: Stop | None = None) -> Times:
     return asyncio.run(work())
 
 
-async def _written(all_shares: Sequence[Share]) -> tuple[Times, bool]:
+async def _written(all_shares: Sequence[WorkerLoad]) -> tuple[WriteResults, bool]:
     """Do the work, until a signal comes: then what was written so far counts. Whether none has come."""
-    stop: Stop = threading.Event()
+    stop: StopEvent = threading.Event()
     if len(all_shares) > 1:
         from multiprocessing import get_context
 
@@ -221,12 +225,12 @@ async def _written(all_shares: Sequence[Share]) -> tuple[Times, bool]:
         return await asyncio.to_thread(carry_out, all_shares, stop), not stop.is_set()
 
 
-def perf(call: Call) -> int:
+def perf(call: Invocation) -> int:
     """Runs `check perf`."""
     return asyncio.run(_perf(Session(call, patient=True), load_of(call.given["load"]), SECONDS))
 
 
-async def _perf(session: Session, load: Load, seconds: int) -> int:
+async def _perf(session: Session, load: Workload, seconds: int) -> int:
     prefix: str = session.given["prefix"]
     async with open_client(session) as client:
         await _see_that_it_is_empty(client, prefix)
@@ -237,12 +241,12 @@ async def _perf(session: Session, load: Load, seconds: int) -> int:
     return 0 if passed else EXIT_FAILED
 
 
-def datascale(call: Call) -> int:
+def datascale(call: Invocation) -> int:
     """Runs `check datascale`."""
     return asyncio.run(_datascale(Session(call, patient=True), load_of(call.given["load"])))
 
 
-async def _datascale(session: Session, load: Load) -> int:
+async def _datascale(session: Session, load: Workload) -> int:
     prefix: str = session.given["prefix"]
     async with open_client(session) as client:
         await _see_that_it_is_empty(client, prefix)
@@ -256,7 +260,7 @@ async def _datascale(session: Session, load: Load) -> int:
         after = _memory(session, "after")
         await _tidy_up(session, client, prefix)
     if not complete:
-        raise Failed("stopped before all keys were written; they are deleted")
+        raise CommandFailed("stopped before all keys were written; they are deleted")
     problems = _problems(times.errors)
     if problems:
         session.write("\n".join(problems) + "\n")
@@ -268,7 +272,7 @@ async def _datascale(session: Session, load: Load) -> int:
 async def _see_that_it_is_empty(client: AsyncClient, prefix: str) -> None:
     if await client.count(prefix=prefix):
         text = f"prefix {quoted(prefix)} has keys. Delete with kvorumctl del --prefix {prefix} first"
-        raise Failed(text, EXIT_NOT_EMPTY)
+        raise CommandFailed(text, EXIT_NOT_EMPTY)
 
 
 def _memory(session: Session, when: str) -> float:
@@ -279,7 +283,7 @@ def _memory(session: Session, when: str) -> float:
     except OSError:
         found = 0
     if not found:
-        raise Failed(f"FAIL: Could not read {MEMORY} {when} the put operations.")
+        raise CommandFailed(f"FAIL: Could not read {MEMORY} {when} the put operations.")
     return found
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from kvorum.cli.commands import EXIT_FAILED, Call, Failed
+from kvorum.cli.commands import EXIT_FAILED, CommandFailed, Invocation
 from kvorum.cli.quoting import quoted
 from kvorum.cli.tables import size
 from kvorum.ctl.session import LoginRefused, Session
@@ -42,8 +42,8 @@ def targets(session: Session) -> tuple[str, ...]:
         return session.endpoints
     try:
         members = session.ask(MemberListRequest(linearizable=True)).members
-    except Failed as error:
-        raise Failed(f"failed to fetch endpoints from etcd cluster member list: {error.text}") from None
+    except CommandFailed as error:
+        raise CommandFailed(f"failed to fetch endpoints from etcd cluster member list: {error.text}") from None
     return tuple(dict.fromkeys(url for member in members for url in member.clientURLs))
 
 
@@ -56,7 +56,7 @@ class Health(NamedTuple):
     error: str
 
 
-def health(call: Call) -> int:
+def health(call: Invocation) -> int:
     """Runs `endpoint health`."""
     session = Session(call)
     session.check_format()
@@ -92,7 +92,7 @@ def health(call: Call) -> int:
         )
     if all(one.healthy for one in found):
         return 0
-    raise Failed("unhealthy cluster")
+    raise CommandFailed("unhealthy cluster")
 
 
 def _all_healths(session: Session, endpoints: Sequence[str]) -> list[Health]:
@@ -110,7 +110,7 @@ def _storage_error(session: Session, endpoint: str) -> str:
     """A member reports a corrupt store in Status only, since an alarm would stop the whole cluster."""
     try:
         return "; ".join(session.ask(StatusRequest(), endpoint=endpoint).errors)
-    except Failed as failure:
+    except CommandFailed as failure:
         if PERMISSION_DENIED.message not in failure.text:  # some etcd releases serve Status to root only
             raise
         return ""
@@ -124,7 +124,7 @@ def _health(session: Session, endpoint: str) -> Health:
         alarms: AlarmResponse = session.ask(AlarmRequest(), endpoint=endpoint)
         names = [ALARMS[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
         error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
-    except Failed as failure:
+    except CommandFailed as failure:
         error = failure.text
     return Health(endpoint, not error, format_duration(time.monotonic_ns() - began), error)
 
@@ -133,7 +133,7 @@ def confirm(session: Session, endpoint: str) -> None:
     """A read that a majority must confirm, at one member. Raises Failed."""
     try:
         session.ask(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
-    except Failed as error:
+    except CommandFailed as error:
         if error.text != PERMISSION_DENIED.message:  # it has asked a majority to find that out
             raise
 
@@ -146,13 +146,13 @@ def _each(session: Session, request: Any, what: str) -> tuple[list[tuple[str, An
             found.append((endpoint, session.ask(request, endpoint=endpoint)))
         except LoginRefused:
             raise
-        except Failed as error:
+        except CommandFailed as error:
             problem = error.text
             sys.stderr.write(f"Failed to get the {what} of endpoint {endpoint} ({error.text})\n")
     return found, problem
 
 
-def status(call: Call) -> int:
+def status(call: Invocation) -> int:
     """Runs `endpoint status`."""
     session = Session(call)
     session.check_format()
@@ -210,7 +210,7 @@ def _status_fields(session: Session, endpoint: str, reply: StatusResponse) -> st
     )
 
 
-def hash_kv(call: Call) -> None:
+def hash_kv(call: Invocation) -> None:
     """Runs `endpoint hashkv`."""
     session = Session(call)
     session.check_format()
@@ -224,7 +224,7 @@ def hash_kv(call: Call) -> None:
         json=[{"Endpoint": endpoint, "HashKV": reply} for endpoint, reply in found] or None,
     )
     if problem:
-        raise Failed(problem)
+        raise CommandFailed(problem)
 
 
 def _hash_fields(session: Session, endpoint: str, reply: HashKVResponse) -> str:

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Failed
-from kvorum.cli.flags import INT64_MAX, Given, read_int
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
+from kvorum.cli.flags import INT64_MAX, ParsedFlags, read_int
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, failed, raw
 from kvorum.ctl.text.printers import (
@@ -38,19 +38,21 @@ Value = Callable[[], bytes]
 """Reads a value that no argument gives."""
 
 
-def span(given: Given, command: str) -> tuple[bytes, bytes]:
+def span(given: ParsedFlags, command: str) -> tuple[bytes, bytes]:
     """The key and the range end that arguments and flags name."""
     arguments = given.arguments
     if not arguments:
-        raise Failed(
+        raise CommandFailed(
             f"{command} command needs one argument as key and an optional argument as range_end", EXIT_BAD_ARGUMENTS
         )
     if given["prefix"] and given["from-key"]:
-        raise Failed("`--prefix` and `--from-key` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            "`--prefix` and `--from-key` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS
+        )
     key = raw(arguments[0])
     if len(arguments) > 1:
         if given["prefix"] or given["from-key"]:
-            raise Failed(
+            raise CommandFailed(
                 "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
                 EXIT_BAD_ARGUMENTS,
             )
@@ -60,22 +62,24 @@ def span(given: Given, command: str) -> tuple[bytes, bytes]:
     return key, end_of_prefix(key) if given["prefix"] else b""
 
 
-def range_request(given: Given) -> RangeRequest:
+def range_request(given: ParsedFlags) -> RangeRequest:
     """What `get` asks for."""
     if given.arguments and given["keys-only"] and given["count-only"]:
-        raise Failed("`--keys-only` and `--count-only` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            "`--keys-only` and `--count-only` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS
+        )
     key, end = span(given, "get")
     if given["consistency"] not in ("l", "s"):
-        raise Failed(f"unknown consistency flag {quoted(given['consistency'])}", EXIT_BAD_FORMAT)
+        raise CommandFailed(f"unknown consistency flag {quoted(given['consistency'])}", EXIT_BAD_FORMAT)
     order, target = given["order"], given["sort-by"]
     if order.upper() not in _ORDERS:
-        raise Failed(f"bad sort order {order}", EXIT_BAD_FORMAT)
+        raise CommandFailed(f"bad sort order {order}", EXIT_BAD_FORMAT)
     if target.upper() not in _TARGETS:
-        raise Failed(f"bad sort target {target}", EXIT_BAD_FORMAT)
+        raise CommandFailed(f"bad sort target {target}", EXIT_BAD_FORMAT)
     for what in ("create", "mod"):
         least, most = given[f"min-{what}-rev"], given[f"max-{what}-rev"]
         if most and least > most:
-            raise Failed(f"--min-{what}-rev ({least}) is above --max-{what}-rev ({most})", EXIT_BAD_FORMAT)
+            raise CommandFailed(f"--min-{what}-rev ({least}) is above --max-{what}-rev ({most})", EXIT_BAD_FORMAT)
     sorted_by, sort_order = _TARGETS[target.upper()], _ORDERS[order.upper()]
     if (sorted_by, sort_order) == (RangeRequest.KEY, RangeRequest.ASCEND):
         sort_order = RangeRequest.NONE  # they come so, and a limit then spares the server the rest
@@ -96,13 +100,13 @@ def range_request(given: Given) -> RangeRequest:
     )
 
 
-def put_request(given: Given, value: Value) -> PutRequest:
+def put_request(given: ParsedFlags, value: Value) -> PutRequest:
     """What `put` asks for; `value` is read when no argument has it."""
     arguments = given.arguments
     if not arguments:
-        raise Failed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
     if given["ignore-value"] and len(arguments) > 1:
-        raise Failed("put command needs only 1 argument when 'ignore-value' is set", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("put command needs only 1 argument when 'ignore-value' is set", EXIT_BAD_ARGUMENTS)
     if given["ignore-value"]:
         content = b""
     elif len(arguments) > 1:
@@ -110,11 +114,11 @@ def put_request(given: Given, value: Value) -> PutRequest:
     else:
         content = value()
         if not content:
-            raise Failed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
     try:
         lease = read_int(given["lease"], -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
     except ValueError as error:
-        raise Failed(f"bad lease ID ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(f"bad lease ID ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
     return PutRequest(
         key=raw(arguments[0]),
         value=content,
@@ -125,24 +129,26 @@ def put_request(given: Given, value: Value) -> PutRequest:
     )
 
 
-def delete_request(given: Given) -> DeleteRangeRequest:
+def delete_request(given: ParsedFlags) -> DeleteRangeRequest:
     """What `del` asks for."""
     if len(given.arguments) > 2:
-        raise Failed("del command needs one argument as key and an optional argument as range_end", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            "del command needs one argument as key and an optional argument as range_end", EXIT_BAD_ARGUMENTS
+        )
     key, end = span(given, "del")
     return DeleteRangeRequest(key=key, range_end=end, prev_kv=given["prev-kv"])
 
 
-def get(call: Call) -> None:
+def get(call: Invocation) -> None:
     """Runs `get`."""
     session = Session(call)
     given = call.given
     request = range_request(given)
     session.check_format()
     if given["count-only"] and session.format != "fields":
-        raise Failed("--count-only is only for `--write-out=fields`", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--count-only is only for `--write-out=fields`", EXIT_BAD_ARGUMENTS)
     if given["print-value-only"] and session.format != "simple":
-        raise Failed("print-value-only is only for `--write-out=simple`", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("print-value-only is only for `--write-out=simple`", EXIT_BAD_ARGUMENTS)
     if given["stream"]:
         _get_in_pieces(session, request)
         return
@@ -169,7 +175,7 @@ def _get_in_pieces(session: Session, request: RangeRequest) -> None:
         session.show(found, lambda: "", fields=lambda: fields_range(found, session.style))
 
 
-def put(call: Call) -> None:
+def put(call: Invocation) -> None:
     """Runs `put`."""
     session = Session(call)
     reply = session.ask(put_request(call.given, _typed_value))
@@ -182,7 +188,7 @@ def _typed_value() -> bytes:
     return sys.stdin.buffer.read()
 
 
-def delete(call: Call) -> None:
+def delete(call: Invocation) -> None:
     """Runs `del`."""
     session = Session(call)
     request = delete_request(call.given)
@@ -191,7 +197,7 @@ def delete(call: Call) -> None:
     session.show(reply, lambda: simple_delete(reply, session.style), fields=lambda: fields_delete(reply, session.style))
 
 
-def warn_of_range(given: Given) -> None:
+def warn_of_range(given: ParsedFlags) -> None:
     """`del a b` deletes all from a up to b. Who wanted two keys gone has some seconds to think."""
     if len(given.arguments) > 1 and not given["range"]:
         import time
@@ -205,17 +211,17 @@ def warn_of_range(given: Given) -> None:
         time.sleep(DELETE_PAUSE_S)
 
 
-def compaction(call: Call) -> None:
+def compaction(call: Invocation) -> None:
     """Runs `compaction`."""
     from kvorum.pb.rpc_pb2 import CompactionRequest
 
     arguments = call.given.arguments
     if len(arguments) != 1:
-        raise Failed("compaction command needs 1 argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("compaction command needs 1 argument", EXIT_BAD_ARGUMENTS)
     try:
         revision = read_int(arguments[0], -INT64_MAX - 1, INT64_MAX, "ParseInt", 10)
     except ValueError as error:
-        raise Failed(str(error)) from None
+        raise CommandFailed(str(error)) from None
     session = Session(call)
     session.ask(CompactionRequest(revision=revision, physical=call.given["physical"]))
     session.write(f"compacted revision {revision}\n")

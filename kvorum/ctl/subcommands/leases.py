@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.flags import INT64_MAX, read_int
 from kvorum.cli.go_json import message
 from kvorum.cli.quoting import quoted
@@ -35,12 +35,12 @@ def lease_id(text: str) -> int:
     try:
         return read_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
     except ValueError as error:
-        raise Failed(f"bad lease ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(f"bad lease ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
 
 
-def _only(call: Call, otherwise: str) -> str:
+def _only(call: Invocation, otherwise: str) -> str:
     if len(call.given.arguments) != 1:
-        raise Failed(otherwise, EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(otherwise, EXIT_BAD_ARGUMENTS)
     return call.given.arguments[0]
 
 
@@ -49,18 +49,18 @@ def _with_header(header: ResponseHeader, more: dict[str, Any]) -> dict[str, Any]
     return {**message(header), **more}
 
 
-def grant(call: Call) -> None:
+def grant(call: Invocation) -> None:
     """Runs `lease grant`."""
     text = _only(call, "lease grant command needs TTL argument")
     try:
         ttl_s = read_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 10)
     except ValueError as error:
-        raise Failed(f"bad TTL ({error})", EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(f"bad TTL ({error})", EXIT_BAD_ARGUMENTS) from None
     session = Session(call)
     session.check_format()
     try:
         reply: LeaseGrantResponse = session.ask(LeaseGrantRequest(TTL=ttl_s))
-    except Failed as error:
+    except CommandFailed as error:
         raise _in_brackets("failed to grant lease", error) from None
     session.show(
         reply.header,
@@ -70,8 +70,8 @@ def grant(call: Call) -> None:
     )
 
 
-def _in_brackets(what: str, error: Failed) -> Failed:
-    return Failed(f"{what} ({error.text})", error.code)
+def _in_brackets(what: str, error: CommandFailed) -> CommandFailed:
+    return CommandFailed(f"{what} ({error.text})", error.code)
 
 
 def _fields(session: Session, reply: Any) -> str:
@@ -79,14 +79,14 @@ def _fields(session: Session, reply: Any) -> str:
     return f'{fields_header(reply.header, style)}"ID" : {style.lease(reply.ID)}\n"TTL" : {reply.TTL}\n'
 
 
-def revoke(call: Call) -> None:
+def revoke(call: Invocation) -> None:
     """Runs `lease revoke`."""
     wanted = lease_id(_only(call, "lease revoke command needs 1 argument"))
     session = Session(call)
     session.check_format()
     try:
         reply = session.ask(LeaseRevokeRequest(ID=wanted))
-    except Failed as error:
+    except CommandFailed as error:
         raise _in_brackets("failed to revoke lease", error) from None
     session.show(reply, lambda: f"lease {_shown(wanted)} revoked\n")
 
@@ -95,7 +95,7 @@ def _shown(wanted: int) -> str:
     return f"{wanted:016x}"
 
 
-def time_to_live(call: Call) -> None:
+def time_to_live(call: Invocation) -> None:
     """Runs `lease timetolive`."""
     wanted = lease_id(_only(call, "lease timetolive command needs lease ID as argument"))
     keys: bool = call.given["keys"]
@@ -121,7 +121,7 @@ def time_to_live(call: Call) -> None:
     session.show(reply.header, simple, fields=fields, json=_with_header(reply.header, shown))
 
 
-def leases(call: Call) -> None:
+def leases(call: Invocation) -> None:
     """Runs `lease list`."""
     session = Session(call)
     reply: LeaseLeasesResponse = session.ask(LeaseLeasesRequest(), EXIT_LEASE)
@@ -146,7 +146,7 @@ def show_renewal(session: Session, reply: LeaseKeepAliveResponse) -> None:
     session.flush()
 
 
-def keep_alive(call: Call) -> None:
+def keep_alive(call: Invocation) -> None:
     """Runs `lease keep-alive`."""
     from kvorum import EtcdError
 
@@ -165,5 +165,5 @@ def keep_alive(call: Call) -> None:
             return
         time.sleep(reply.TTL / 3)
     if once:
-        raise Failed(LEASE_NOT_FOUND.message, EXIT_LEASE)
+        raise CommandFailed(LEASE_NOT_FOUND.message, EXIT_LEASE)
     session.write(f"lease {wanted:016x} expired or revoked.\n")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvorum.cli.commands import EXIT_FAILED, reason
-from kvorum.ctl.subcommands.lock_session import Held
+from kvorum.ctl.subcommands.lock_session import LockSession
 from kvorum.errors import ApiError
 
 WATCH_AFTER_S: Final = 0.1
@@ -21,7 +21,7 @@ KILL_AFTER_S: Final = 5.0
 """Between SIGTERM and SIGKILL."""
 
 
-def run(program: list[str], held: Held, terminate_on_loss: bool) -> int:
+def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
     """The program's exit code. SIGTERM is forwarded to it.
 
     With `terminate_on_loss` it gets a process group, so that its children end too, and the terminal's signals are
@@ -56,7 +56,7 @@ def run(program: list[str], held: Held, terminate_on_loss: bool) -> int:
     return code if code >= 0 else EXIT_FAILED
 
 
-def _watch_key(held: Held, exited: threading.Event) -> None:
+def _watch_key(held: LockSession, exited: threading.Event) -> None:
     """Renewals notice a revoked lease only after a third of the TTL, and a deleted key never."""
     if exited.wait(WATCH_AFTER_S):
         return
@@ -67,7 +67,7 @@ def _watch_key(held: Held, exited: threading.Event) -> None:
             _warn(f"cannot watch the lock's key: {error.status.message}")
 
 
-def _handle_loss(held: Held, exited: threading.Event, child: subprocess.Popen[bytes], terminate: bool) -> None:
+def _handle_loss(held: LockSession, exited: threading.Event, child: subprocess.Popen[bytes], terminate: bool) -> None:
     held.lost.wait()
     if exited.is_set():
         return

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LeaseNotFound, LockLost, Timeout, Unavailable
 from kvorum.client.interfaces import lost_at
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.protocol import NextEvent, Place, Steps, Tell
+from kvorum.client.recipes.protocol import NextEvent, Notify, QueueEntry, Steps
 from kvorum.ctl.methods import method_of
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchResponse
@@ -35,7 +35,7 @@ LOOK_S: Final = 1.0
 """So often who waits looks whether its own place is still there."""
 
 
-class Held:
+class LockSession:
     """A lock, or with a value an office: nothing of it is there before `acquire`, nor after `release`."""
 
     def __init__(self, client: Client, name: bytes, ttl: int, value: bytes = b"") -> None:
@@ -45,7 +45,7 @@ class Held:
         self._value = value
         self._lease = 0
         self._ends_at = 0.0
-        self._place: Place | None = None
+        self._place: QueueEntry | None = None
         self._renewing: threading.Thread | None = None
         self._over = threading.Event()
         self.lost = threading.Event()
@@ -66,7 +66,7 @@ class Held:
         return self._held.header
 
     @property
-    def _held(self) -> Place:
+    def _held(self) -> QueueEntry:
         assert self._place is not None
         return self._place
 
@@ -147,7 +147,7 @@ def leaders(client: Client, name: bytes) -> Iterator[KeyValue]:
     while True:
         want = steps.send(answer)
         answer = None
-        if isinstance(want, Tell):
+        if isinstance(want, Notify):
             yield want.reply.kv  # type: ignore[attr-defined]
         else:
             answer = _answer(client, want, threading.Event())

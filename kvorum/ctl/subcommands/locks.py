@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.client.exceptions import EtcdError, LockLost
 from kvorum.ctl.session import Session, failed, raw
 from kvorum.ctl.signals import Stopped, stoppable
-from kvorum.ctl.subcommands.lock_session import Held, leaders
+from kvorum.ctl.subcommands.lock_session import LockSession, leaders
 from kvorum.ctl.text.printers import fields_range, simple_range
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
@@ -16,19 +16,19 @@ TERM_TTL_S: Final = 60
 """How long a leader that dies still counts as one."""
 
 
-def lock(call: Call) -> int:
+def lock(call: Invocation) -> int:
     """Runs `lock`."""
     arguments = call.given.arguments
     if not arguments:
-        raise Failed("lock takes a lock name argument and an optional command to execute", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("lock takes a lock name argument and an optional command to execute", EXIT_BAD_ARGUMENTS)
     name, *program = arguments
     if call.given["terminate-on-loss"] and not program:
-        raise Failed("--terminate-on-loss requires a program", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--terminate-on-loss requires a program", EXIT_BAD_ARGUMENTS)
     session = Session(call, patient=True)
-    return _hold(session, Held(session.client, raw(name), call.given["ttl"]), program, "session expired")
+    return _hold(session, LockSession(session.client, raw(name), call.given["ttl"]), program, "session expired")
 
 
-def _hold(session: Session, held: Held, program: list[str], lost: str) -> int:
+def _hold(session: Session, held: LockSession, program: list[str], lost: str) -> int:
     """Get a lock or an office, and keep it while the program runs, or until a signal comes."""
     try:
         with stoppable():
@@ -37,10 +37,10 @@ def _hold(session: Session, held: Held, program: list[str], lost: str) -> int:
                 if not program:
                     _show(session, held.key)
                     held.lost.wait()
-                    raise Failed(lost)
+                    raise CommandFailed(lost)
             except Stopped:
                 if not held.locked:
-                    raise Failed("context canceled") from None
+                    raise CommandFailed("context canceled") from None
         code = 0
         if program:
             from kvorum.ctl.subcommands.lock_program import run
@@ -49,7 +49,7 @@ def _hold(session: Session, held: Held, program: list[str], lost: str) -> int:
         held.release()
         return code
     except LockLost:
-        raise Failed(lost) from None
+        raise CommandFailed(lost) from None
     except EtcdError as error:
         raise failed(error) from None
 
@@ -61,20 +61,20 @@ def _show(session: Session, key: bytes, revision: int = 0) -> None:
     session.flush()
 
 
-def elect(call: Call) -> int:
+def elect(call: Invocation) -> int:
     """Runs `elect`."""
     arguments, listens = call.given.arguments, call.given["listen"]
     if len(arguments) not in (1, 2):
         text = "elect takes one election name argument and an optional proposal argument"
-        raise Failed(text, EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
     if len(arguments) == 1 and not listens:
-        raise Failed("no proposal argument but -l not set", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("no proposal argument but -l not set", EXIT_BAD_ARGUMENTS)
     if len(arguments) == 2 and listens:
-        raise Failed("proposal given but -l is set", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("proposal given but -l is set", EXIT_BAD_ARGUMENTS)
     session = Session(call, patient=True)
     name, *proposal = map(raw, arguments)
     if proposal:
-        return _hold(session, Held(session.client, name, TERM_TTL_S, proposal[0]), [], "elect: session expired")
+        return _hold(session, LockSession(session.client, name, TERM_TTL_S, proposal[0]), [], "elect: session expired")
     try:
         with stoppable():
             for leader in leaders(session.client, name):
@@ -83,4 +83,4 @@ def elect(call: Call) -> int:
         return 0
     except EtcdError as error:
         raise failed(error) from None
-    raise Failed("elect: observer lost")
+    raise CommandFailed("elect: observer lost")

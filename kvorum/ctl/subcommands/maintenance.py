@@ -5,26 +5,26 @@ from __future__ import annotations
 import sys
 import time
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation
 
 
-def alarms(call: Call) -> None:
+def alarms(call: Invocation) -> None:
     """Runs `alarm list`."""
     _alarms(call, "list", disarm=False)
 
 
-def disarm(call: Call) -> None:
+def disarm(call: Invocation) -> None:
     """Runs `alarm disarm`."""
     _alarms(call, "disarm", disarm=True)
 
 
-def _alarms(call: Call, name: str, disarm: bool) -> None:
+def _alarms(call: Invocation, name: str, disarm: bool) -> None:
     from kvorum.ctl.session import Session
     from kvorum.ctl.text.printers import fields_header
     from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmResponse, AlarmType
 
     if call.given.arguments:
-        raise Failed(f"alarm {name} command accepts no arguments", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"alarm {name} command accepts no arguments", EXIT_BAD_ARGUMENTS)
     session = Session(call)
     reply: AlarmResponse = session.ask(AlarmRequest(action=AlarmRequest.GET))
     if disarm:
@@ -44,7 +44,7 @@ def _alarms(call: Call, name: str, disarm: bool) -> None:
     )
 
 
-def defragment(call: Call) -> int:
+def defragment(call: Invocation) -> int:
     """Runs `defrag`."""
     from kvorum.ctl.session import LoginRefused, Session
     from kvorum.ctl.subcommands.endpoints import targets
@@ -59,7 +59,7 @@ def defragment(call: Call) -> int:
             session.ask(DefragmentRequest(), endpoint=endpoint)
         except LoginRefused:
             raise
-        except Failed as error:
+        except CommandFailed as error:
             code = EXIT_FAILED
             took = format_duration(time.monotonic_ns() - began)
             sys.stderr.write(f"Failed to defragment etcd member[{endpoint}]. took {took}. ({error.text})\n")
@@ -70,7 +70,7 @@ def defragment(call: Call) -> int:
     return code
 
 
-def options(call: Call) -> None:
+def options(call: Invocation) -> None:
     """Runs `options`."""
     from kvorum.cli import about
 
@@ -81,52 +81,52 @@ def options(call: Call) -> None:
     about.options(call)
 
 
-def move_leader(call: Call) -> None:
+def move_leader(call: Invocation) -> None:
     """Runs `move-leader`."""
     from kvorum.cli.flags import UINT64_MAX, read_int
     from kvorum.ctl.session import LoginRefused, Session
     from kvorum.pb.rpc_pb2 import MoveLeaderRequest, StatusRequest
 
     if len(call.given.arguments) != 1:
-        raise Failed("move-leader command needs 1 argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("move-leader command needs 1 argument", EXIT_BAD_ARGUMENTS)
     try:
         target = read_int(call.given.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
     except ValueError as error:
-        raise Failed(str(error), EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
     session = Session(call)
-    lost: Failed | None = None
+    lost: CommandFailed | None = None
     for endpoint in session.endpoints:
         try:
             status = session.ask(StatusRequest(), endpoint=endpoint)
         except LoginRefused:
             raise
-        except Failed as error:  # another may lead
+        except CommandFailed as error:  # another may lead
             lost = error
             continue
         if status.leader == status.header.member_id:
             break
     else:
-        raise lost or Failed(f"no leader endpoint given at [{' '.join(session.endpoints)}]", EXIT_BAD_ARGUMENTS)
+        raise lost or CommandFailed(f"no leader endpoint given at [{' '.join(session.endpoints)}]", EXIT_BAD_ARGUMENTS)
     reply = session.ask(MoveLeaderRequest(targetID=target), endpoint=endpoint)
     session.show(reply, lambda: f"Leadership transferred from {status.leader:x} to {target:x}\n")
 
 
-def downgrade_validate(call: Call) -> None:
+def downgrade_validate(call: Invocation) -> None:
     """Runs `downgrade validate`."""
     _downgrade(call, "validate")
 
 
-def downgrade_enable(call: Call) -> None:
+def downgrade_enable(call: Invocation) -> None:
     """Runs `downgrade enable`."""
     _downgrade(call, "enable")
 
 
-def downgrade_cancel(call: Call) -> None:
+def downgrade_cancel(call: Invocation) -> None:
     """Runs `downgrade cancel`."""
     _downgrade(call, "cancel")
 
 
-def _downgrade(call: Call, name: str) -> None:
+def _downgrade(call: Invocation, name: str) -> None:
     from kvorum.ctl.session import Session
     from kvorum.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
 
@@ -134,9 +134,9 @@ def _downgrade(call: Call, name: str) -> None:
     version = ""
     if name != "cancel":
         if not arguments or not arguments[0]:
-            raise Failed("TARGET_VERSION not provided", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed("TARGET_VERSION not provided", EXIT_BAD_ARGUMENTS)
         if len(arguments) > 1:
-            raise Failed("too many arguments", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed("too many arguments", EXIT_BAD_ARGUMENTS)
         version = arguments[0]
     session = Session(call)
     request = DowngradeRequest(action=name.upper(), version=version)

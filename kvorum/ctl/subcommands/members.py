@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
 from kvorum.cli.flags import UINT64_MAX, read_int
 from kvorum.cli.go_json import message
 from kvorum.cli.quoting import quoted
@@ -17,26 +17,26 @@ if TYPE_CHECKING:
     from kvorum.pb.rpc_pb2 import MemberAddResponse
 
 
-def member_id(call: Call) -> int:
+def member_id(call: Invocation) -> int:
     """The one argument, an id in hex. Raises Failed."""
     if len(call.given.arguments) != 1:
-        raise Failed("member ID is not provided", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("member ID is not provided", EXIT_BAD_ARGUMENTS)
     try:
         return read_int(call.given.arguments[0], 0, UINT64_MAX, "ParseUint", 16)
     except ValueError as error:
-        raise Failed(f"bad member ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
+        raise CommandFailed(f"bad member ID arg ({error}), expecting ID in Hex", EXIT_BAD_ARGUMENTS) from None
 
 
-def peer_urls(call: Call) -> list[str]:
+def peer_urls(call: Invocation) -> list[str]:
     """What --peer-urls gives. Raises Failed, in the words of Go's client, for what no member could be reached at."""
     if not call.given["peer-urls"]:
-        raise Failed("member peer urls not provided", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("member peer urls not provided", EXIT_BAD_ARGUMENTS)
     urls: list[str] = call.given["peer-urls"].split(",")
     try:
         for url in urls:
             parse_url(url)
     except ValueError as error:
-        raise Failed(str(error)) from None
+        raise CommandFailed(str(error)) from None
     return urls
 
 
@@ -51,11 +51,11 @@ def hex_ids(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def members(call: Call) -> None:
+def members(call: Invocation) -> None:
     """Runs `member list`."""
     consistency = call.given["consistency"]
     if consistency not in ("l", "s"):
-        raise Failed(f"unknown consistency flag {quoted(consistency)}", EXIT_BAD_FORMAT)
+        raise CommandFailed(f"unknown consistency flag {quoted(consistency)}", EXIT_BAD_FORMAT)
     session = Session(call)
     reply: MemberListResponse = session.ask(MemberListRequest(linearizable=consistency == "l"))
     rows = [
@@ -87,16 +87,16 @@ def _fields(session: Session, member: Member) -> str:
     return f'{named}{peers}{clients}"IsLearner" : {truth(member.isLearner)}\n\n'
 
 
-def add(call: Call) -> None:
+def add(call: Invocation) -> None:
     """Runs `member add`."""
     from kvorum.pb.rpc_pb2 import MemberAddRequest
 
     arguments = call.given.arguments
     if not arguments:
-        raise Failed("member name not provided", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("member name not provided", EXIT_BAD_ARGUMENTS)
     if len(arguments) > 1:
         meant = [f", did you mean --peer-urls={one}" for one in arguments if one.startswith("http")]
-        raise Failed("too many arguments" + "".join(meant), EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("too many arguments" + "".join(meant), EXIT_BAD_ARGUMENTS)
     urls = peer_urls(call)
     name, learner = arguments[0], call.given["learner"]
     session = Session(call)
@@ -120,7 +120,7 @@ def add(call: Call) -> None:
     session.show(reply, simple, members=hex_ids if session.style.hex else None)
 
 
-def _change(call: Call, request: Any, done: str) -> None:
+def _change(call: Invocation, request: Any, done: str) -> None:
     session = Session(call)
     reply = session.ask(request)
     session.show(
@@ -130,21 +130,21 @@ def _change(call: Call, request: Any, done: str) -> None:
     )
 
 
-def remove(call: Call) -> None:
+def remove(call: Invocation) -> None:
     """Runs `member remove`."""
     from kvorum.pb.rpc_pb2 import MemberRemoveRequest
 
     _change(call, MemberRemoveRequest(ID=member_id(call)), "removed from")
 
 
-def update(call: Call) -> None:
+def update(call: Invocation) -> None:
     """Runs `member update`."""
     from kvorum.pb.rpc_pb2 import MemberUpdateRequest
 
     _change(call, MemberUpdateRequest(ID=member_id(call), peerURLs=peer_urls(call)), "updated in")
 
 
-def promote(call: Call) -> None:
+def promote(call: Invocation) -> None:
     """Runs `member promote`."""
     from kvorum.pb.rpc_pb2 import MemberPromoteRequest
 

@@ -15,8 +15,8 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from kvorum import AsyncClient, Compacted, EtcdError, LeaseNotFound, Timeout, Unavailable
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.quoting import quoted
 from kvorum.cli.terminal import supports_escapes
 from kvorum.client import api
@@ -24,7 +24,7 @@ from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.session import Session, access, connect, failed, raw
 from kvorum.ctl.settings import Tls, user_from
-from kvorum.ctl.subcommands.mirror_leases import PAUSE_S, Leases, for_each, patiently
+from kvorum.ctl.subcommands.mirror_leases import PAUSE_S, MirrorLeases, for_each, patiently
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 
 TXN_BYTES: Final = 1024 * 1024
@@ -46,7 +46,7 @@ PLACES: Final = b"kvorumctl/mirror/"
 """Where mirrors keep how far they are. These keys are in the mirror alone, and never copied."""
 
 
-class Names(NamedTuple):
+class KeyMapping(NamedTuple):
     """Keys of the source, and what they are called in the mirror. Their order is the same."""
 
     prefix: bytes
@@ -62,7 +62,7 @@ class Names(NamedTuple):
 
 
 async def differences(
-    source: AsyncIterator[KeyValue], mirror: AsyncIterator[KeyValue], names: Names, leases: bool
+    source: AsyncIterator[KeyValue], mirror: AsyncIterator[KeyValue], names: KeyMapping, leases: bool
 ) -> AsyncIterator[tuple[bytes, KeyValue | None]]:
     """(name, what it should be) of each key of the mirror that is not as in the source; None: it should not exist."""
     theirs, ours = await _next(source), await _next(mirror)
@@ -122,10 +122,10 @@ class Batch:
         return ops
 
 
-class How(NamedTuple):
+class MirrorOptions(NamedTuple):
     """What the command line asks for."""
 
-    names: Names
+    names: KeyMapping
     revision: int
     """Follow from here on; 0: copy first."""
     most_ops: int
@@ -140,14 +140,18 @@ class Mirror:
     """One run."""
 
     def __init__(
-        self, source: AsyncClient, mirror: AsyncClient, how: How, bar: Callable[[str, int], Progress] = Progress
+        self,
+        source: AsyncClient,
+        mirror: AsyncClient,
+        how: MirrorOptions,
+        bar: Callable[[str, int], ProgressBar] = ProgressBar,
     ) -> None:
         self._source = source
         self._mirror = mirror
         self._how = how
         self._place = PLACES + sha256(repr(how.names).encode()).hexdigest()[:16].encode()
         self._cluster = ""
-        self._leases = Leases(source, mirror, self._wake, self._warn) if how.leases else None
+        self._leases = MirrorLeases(source, mirror, self._wake, self._warn) if how.leases else None
         self._queue: asyncio.Queue[Change] = asyncio.Queue(QUEUED_CHANGES)
         """What is to be written next."""
         # A place for the transaction's own key, which may not make it larger than is allowed.
@@ -184,10 +188,10 @@ class Mirror:
                 self._warn("The source has forgotten what the mirror has missed: copying anew")
             await self._copy(clean=True)
 
-    def _source_is_behind(self) -> Failed:
+    def _source_is_behind(self) -> CommandFailed:
         """The mirror may hold the only copy of the newer data, so it is not overwritten without --prune."""
         text = f"the source is below revision {self.revision}, which the mirror has reached"
-        return Failed(f"{text}: if the source was restored, --prune rolls the mirror back too")
+        return CommandFailed(f"{text}: if the source was restored, --prune rolls the mirror back too")
 
     async def _resumed(self) -> bool:
         """Take up the place that an earlier run has left."""
@@ -196,7 +200,7 @@ class Mirror:
             return False
         cluster, _, revision = place.text.partition(" ")
         if cluster != await self._source_cluster():
-            raise Failed("the mirror was made of another cluster: empty it, or leave --resume out")
+            raise CommandFailed("the mirror was made of another cluster: empty it, or leave --resume out")
         self.revision = int(revision)
         if self._leases is not None:
             await self._leases.take_up(self._how.names.prefix)
@@ -219,7 +223,7 @@ class Mirror:
             raise self._source_is_behind()
         now, before = (self._source.scan(prefix=names.prefix, revision=at) for at in (revision, self.revision))
         try:
-            async for key, item in differences(now, before, Names(b"", b""), self._how.leases):
+            async for key, item in differences(now, before, KeyMapping(b"", b""), self._how.leases):
                 await self._add(names(key), item)
         except Compacted:
             self._warn("The source has compacted the changes that the mirror has missed: copying again")
@@ -234,7 +238,7 @@ class Mirror:
         """Write what differs from the source at `revision` (0: the current one). `clean`: also delete the keys that the
         source does not have. A compaction restarts the comparison, but what has been copied is not written again."""
         if clean and not self._how.names.can_prune:
-            raise Failed(
+            raise CommandFailed(
                 "keys that are gone cannot be told from others at the root of the mirror: empty it, begin anew"
             )
         self._copying = True
@@ -415,20 +419,20 @@ async def _first(queue: asyncio.Queue[Change], reading: asyncio.Future[None]) ->
     raise AssertionError("a watch does not end by itself")
 
 
-def make(call: Call) -> int:
+def make(call: Invocation) -> int:
     """Runs `make-mirror`."""
     given = call.given
     if len(given.arguments) != 1:
-        raise Failed("make-mirror takes one destination argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("make-mirror takes one destination argument", EXIT_BAD_ARGUMENTS)
     if given["no-dest-prefix"] and given["dest-prefix"]:
-        raise Failed(
+        raise CommandFailed(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS
         )
     session = Session(call, patient=True)
     prefix = raw(given["prefix"])
     mirrored = b"" if given["no-dest-prefix"] else raw(given["dest-prefix"]) or prefix
-    how = How(
-        names=Names(prefix, mirrored),
+    how = MirrorOptions(
+        names=KeyMapping(prefix, mirrored),
         revision=given["rev"],
         most_ops=given["max-txn-ops"],
         resume=given["resume"],
@@ -438,14 +442,14 @@ def make(call: Call) -> int:
         prune=given["prune"],
     )
     if how.prune and (how.revision or not how.names.can_prune):
-        raise Failed("--prune cannot be combined with --rev or --no-dest-prefix", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--prune cannot be combined with --rev or --no-dest-prefix", EXIT_BAD_ARGUMENTS)
     try:
         return asyncio.run(_make(session, given.arguments[0], how))
     except EtcdError as error:
         raise failed(error) from None
 
 
-async def _make(session: Session, destination: str, how: How) -> int:
+async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
     given = session.given
     secured = given["dest-cert"] or given["dest-cacert"] or not given["dest-insecure-transport"]
     tls = Tls(given["dest-cacert"], given["dest-cert"], given["dest-key"], verify=True) if secured else None
@@ -479,7 +483,7 @@ async def _make(session: Session, destination: str, how: How) -> int:
                 lines.append(f"  and {different - NAMED_KEYS} more")
             if how.names.can_prune and not how.prune:
                 lines.append("--prune deletes the keys that are not in the source")
-            raise Failed("\n".join(lines))
+            raise CommandFailed("\n".join(lines))
         session.write(f"The mirror is the same as the source at revision {mirror.revision}\n")
         return 0
 

@@ -27,7 +27,7 @@ PAUSE_S: Final = 0.5
 """Before a call to a side that cannot be reached is repeated."""
 
 
-class Leases:
+class MirrorLeases:
     """The leases of a mirror."""
 
     def __init__(

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Failed
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.ctl.session import Session, connect, failed, raw
 from kvorum.ranges import end_of_prefix
 
@@ -22,7 +22,9 @@ async def open_client(session: Session, endpoint: str | None = None) -> AsyncIte
     """A logged-in client for one endpoint, or for all. An EtcdError in the block fails the command."""
     session.check_format()
     if not session.given["prefix"]:
-        raise Failed("--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            "--prefix must not be empty: it separates temporary keys from your data", EXIT_BAD_ARGUMENTS
+        )
     try:
         async with connect(AsyncClient, session.access | ({"endpoints": [endpoint]} if endpoint else {})) as client:
             await session.log_in(client)
@@ -54,7 +56,7 @@ async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) 
     """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
     start, end = raw(prefix), end_of_prefix(raw(prefix))
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
-    with Progress("deleting", 0) as progress:
+    with ProgressBar("deleting", 0) as progress:
         while (page := await client.range(start=start, end=end, limit=limit, keys_only=True)).more:
             progress.total = progress.total or page.count
             following = page.items[-1].key + b"\0"

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed, reason
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, reason
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client import api
 from kvorum.client.calls.snapshot import save as write
 from kvorum.client.values import Snapshot
@@ -17,43 +17,45 @@ from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 EXIT_NOT_SAVED = 5
 
 
-def save(call: Call) -> None:
+def save(call: Invocation) -> None:
     """Runs `snapshot save`."""
     if len(call.given.arguments) != 1:
-        raise Failed("snapshot save expects one argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("snapshot save expects one argument", EXIT_BAD_ARGUMENTS)
     (path,) = call.given.arguments
     session = Session(call, patient=True)
     session.check_format()
     if len(session.endpoints) != 1:
         several = " ".join(session.endpoints)
-        raise Failed(f"snapshot must be requested to one selected node, not multiple [{several}]", EXIT_NOT_SAVED)
+        raise CommandFailed(
+            f"snapshot must be requested to one selected node, not multiple [{several}]", EXIT_NOT_SAVED
+        )
     try:
         saved = asyncio.run(_save(session, path))
     except EtcdError as error:
         problem = failed(error)
-        raise Failed(problem.text, EXIT_NOT_SAVED, problem.hint) from None
+        raise CommandFailed(problem.text, EXIT_NOT_SAVED, problem.hint) from None
     except OSError as error:
-        raise Failed(f"could not save the snapshot: {reason(error)}", EXIT_NOT_SAVED) from None
+        raise CommandFailed(f"could not save the snapshot: {reason(error)}", EXIT_NOT_SAVED) from None
     session.write(f"Snapshot saved at {path}\n")
     if saved.version:
         session.write(f"Server version {saved.version}\n")
 
 
-def moved(call: Call) -> None:
+def moved(call: Invocation) -> None:
     """Runs `snapshot status` and `snapshot restore`, which etcdctl had until version 3.5: scripts must not go on."""
     name = call.command.name
-    raise Failed(f"snapshots are files: use `kvorumutl snapshot {name}`, with the same arguments")
+    raise CommandFailed(f"snapshots are files: use `kvorumutl snapshot {name}`, with the same arguments")
 
 
 async def _save(session: Session, path: str) -> Snapshot:
     async with connect(AsyncClient, session.access) as client:
         await client.log_in(timeout=session.login_timeout_s)
-        with Progress("saving", 0) as progress:
+        with ProgressBar("saving", 0) as progress:
             replies = client.replies(api.SNAPSHOT, SnapshotRequest(), timeout=session.timeout_s)
             return await write(_counted(replies, progress), path)
 
 
-async def _counted(replies: AsyncIterator[SnapshotResponse], progress: Progress) -> AsyncIterator[SnapshotResponse]:
+async def _counted(replies: AsyncIterator[SnapshotResponse], progress: ProgressBar) -> AsyncIterator[SnapshotResponse]:
     async for reply in replies:
         progress.total = progress.total or len(reply.blob) + reply.remaining_bytes
         progress.advance(len(reply.blob))

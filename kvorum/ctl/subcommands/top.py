@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from shutil import get_terminal_size
 from typing import Any, Final, NamedTuple
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.tables import size
 from kvorum.cli.terminal import columns, supports_escapes
 from kvorum.ctl.metrics import Sample, read_metrics, total
@@ -33,7 +33,7 @@ _CLEAR_REST: Final = "\x1b[J"
 _CLEAR_LINE: Final = "\x1b[K"
 
 
-class Reading(NamedTuple):
+class MemberSample(NamedTuple):
     """A member at one moment."""
 
     at_s: float
@@ -45,7 +45,7 @@ class Reading(NamedTuple):
     problem: str = ""
 
 
-def row(name: str, endpoint: str, before: Reading, now: Reading) -> tuple[str, ...]:
+def row(name: str, endpoint: str, before: MemberSample, now: MemberSample) -> tuple[str, ...]:
     """A line of the table; rates are those between two readings."""
     status = now.status
     address = endpoint.partition("://")[2] or endpoint
@@ -76,7 +76,7 @@ def row(name: str, endpoint: str, before: Reading, now: Reading) -> tuple[str, .
     )
 
 
-def _grown(before: Reading, now: Reading, name: str, **labels: str) -> float:
+def _grown(before: MemberSample, now: MemberSample, name: str, **labels: str) -> float:
     """By how much a counter has grown; one that began anew has grown by all it has."""
     last, current = total(before.samples, name, **labels), total(now.samples, name, **labels)
     return current - last if current >= last else current
@@ -96,43 +96,43 @@ class _Members:
         access: dict[str, Any] = session.access
         self._context = access["tls"].context() if access["tls"] is not None else None
 
-    def read(self) -> list[Reading]:
+    def read(self) -> list[MemberSample]:
         return list(self._pool.map(self._read, [endpoint for _, endpoint in self._names]))
 
-    def _read(self, endpoint: str) -> Reading:
+    def _read(self, endpoint: str) -> MemberSample:
         session, timeout_s = self._session, self._session.timeout_s
         try:
             status: StatusResponse = session.ask(StatusRequest(), endpoint=endpoint)
-        except Failed as error:
-            return Reading(time.monotonic(), None, 0.0, (), error.text)
+        except CommandFailed as error:
+            return MemberSample(time.monotonic(), None, 0.0, (), error.text)
         read_s, problems = 0.0, []
         if not status.isLearner:  # which takes no such reads
             began = time.monotonic()
             try:
                 confirm(session, endpoint)
                 read_s = time.monotonic() - began
-            except Failed as error:
+            except CommandFailed as error:
                 problems.append(f"no reads: {error.text}")
         samples: Sequence[Sample] = ()
         try:
             samples = read_metrics(endpoint, self._context, timeout_s or 5.0)
         except OSError as error:
             problems.append(f"no metrics: {error}")
-        return Reading(time.monotonic(), status, read_s, samples, ", ".join(problems))
+        return MemberSample(time.monotonic(), status, read_s, samples, ", ".join(problems))
 
 
-def top(call: Call) -> int:
+def top(call: Invocation) -> int:
     """Runs `top`."""
     interval_s = call.given["interval"] / 1e9
     if interval_s <= 0 or call.given["count"] < 0:
-        raise Failed("--interval must be above 0, and --count not below", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--interval must be above 0, and --count not below", EXIT_BAD_ARGUMENTS)
     session = Session(call)
     live = supports_escapes(sys.stdout)
     rounds = call.given["count"] or (-1 if sys.stdout.isatty() else 1)
     found = session.ask(MemberListRequest()).members
     names = [(member.name, member.clientURLs[0]) for member in found if member.clientURLs]
     if not names:
-        raise Failed("no member of the cluster tells where it serves clients")
+        raise CommandFailed("no member of the cluster tells where it serves clients")
     members = _Members(session, names)
     try:
         with stoppable():

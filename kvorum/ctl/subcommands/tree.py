@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, raw
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
@@ -73,14 +73,14 @@ def shown(name: bytes) -> str:
     return text if text.isprintable() and text else quoted(name)
 
 
-def tree(call: Call) -> None:
+def tree(call: Invocation) -> None:
     """Runs `tree`."""
     given = call.given
     if len(given.arguments) > 1:
-        raise Failed("tree takes one prefix, or none", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("tree takes one prefix, or none", EXIT_BAD_ARGUMENTS)
     separator = raw(given["separator"])
     if not separator or given["depth"] < 1 or given["width"] < 1:
-        raise Failed("--separator must not be empty, --depth and --width be at least 1", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--separator must not be empty, --depth and --width be at least 1", EXIT_BAD_ARGUMENTS)
     session = Session(call)
     folder = raw(given.arguments[0]) if given.arguments else b""
     end = end_of_prefix(folder) if folder else FROM_KEY

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, Call, Failed, UnknownCommand, find, flags_of
-from kvorum.cli.flags import INT64_MAX, BadFlag, HelpWanted, parse, read_int
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, UnknownCommand, find, flags_of
+from kvorum.cli.flags import INT64_MAX, BadFlag, HelpRequested, parse, read_int
 from kvorum.ctl.commands import DEL, GET, PUT
 from kvorum.ctl.session import Session, raw
 from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request, warn_of_range
@@ -40,7 +40,7 @@ _TARGETS: Final = {
 }
 
 
-class BadInput(Failed):
+class BadInput(CommandFailed):
     """A line that cannot be read."""
 
     def __init__(self, text: str, hint: str = "") -> None:
@@ -89,7 +89,7 @@ def operation(line: str) -> RequestOp:
     try:
         path, left = find(_REQUESTS, said)
         given = parse(flags_of(path), left)
-    except (UnknownCommand, BadFlag, HelpWanted):
+    except (UnknownCommand, BadFlag, HelpRequested):
         raise BadInput(f"invalid txn request: {line}") from None
     command = path[-1]
     if command is GET:
@@ -133,10 +133,10 @@ def _block(lines: Iterator[str]) -> Iterator[str]:
     raise BadInput("EOF", "The input has three blocks, and each must end with an empty line, also the last.")
 
 
-def txn(call: Call) -> None:
+def txn(call: Invocation) -> None:
     """Runs `txn`."""
     if call.given.arguments:
-        raise Failed("txn command does not accept argument", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("txn command does not accept argument", EXIT_BAD_ARGUMENTS)
     session = Session(call)
     session.check_format()
     interactive = call.given["interactive"] or sys.stdin.isatty()

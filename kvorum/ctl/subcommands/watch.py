@@ -8,8 +8,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, Call, Failed, reason, say
-from kvorum.cli.flags import BadFlag, Given, HelpWanted, parse
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation, reason, say
+from kvorum.cli.flags import BadFlag, HelpRequested, ParsedFlags, parse
 from kvorum.cli.quoting import quoted
 from kvorum.ctl.commands import WATCH
 from kvorum.ctl.session import Session, raw
@@ -28,7 +28,7 @@ EXIT_ENDED: Final = 5
 BAD_COUNT: Final = "bad number of arguments"
 
 
-class Wanted(NamedTuple):
+class WatchSpec(NamedTuple):
     """A watch, the program to run for each of its events, and how an event is written, if not as usual."""
 
     request: WatchCreateRequest
@@ -36,25 +36,27 @@ class Wanted(NamedTuple):
     line: list[Part] | None = None
 
 
-def wanted(given: Given, environment: Mapping[str, str]) -> Wanted:
+def wanted(given: ParsedFlags, environment: Mapping[str, str]) -> WatchSpec:
     """What arguments, flags and variables ask for. Raises Failed."""
     dashes = given.before_dashes
     keys = given.arguments if dashes is None else given.arguments[:dashes]
     program = [] if dashes is None else given.arguments[dashes:]
     if dashes is not None and not program:
-        raise Failed(f"{BAD_COUNT} (found separator --, but no commands)", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(f"{BAD_COUNT} (found separator --, but no commands)", EXIT_BAD_ARGUMENTS)
     names = ("WATCH_KEY", "WATCH_RANGE_END")
     key, end = (environment.get(f"KVORUMCTL_{name}") or environment.get(f"ETCDCTL_{name}") or "" for name in names)
     if end and not key:
-        raise Failed(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}", EXIT_BAD_ARGUMENTS
+        )
     if key:
         if keys:
-            raise Failed(f"{BAD_COUNT} (found conflicting environment key)", EXIT_BAD_ARGUMENTS)
+            raise CommandFailed(f"{BAD_COUNT} (found conflicting environment key)", EXIT_BAD_ARGUMENTS)
         keys = [key, end] if end else [key]
     if not keys:
-        raise Failed(BAD_COUNT, EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(BAD_COUNT, EXIT_BAD_ARGUMENTS)
     if given["prefix"] and len(keys) > 1:
-        raise Failed("`range_end` and `--prefix` are mutually exclusive", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("`range_end` and `--prefix` are mutually exclusive", EXIT_BAD_ARGUMENTS)
     first, last = raw(keys[0]), raw(keys[1]) if len(keys) > 1 else b""
     if given["prefix"]:
         first, last = (first, end_of_prefix(first)) if first else (b"\0", FROM_KEY)
@@ -68,11 +70,11 @@ def wanted(given: Given, environment: Mapping[str, str]) -> Wanted:
     try:
         line = read_format(given["format"]) if given["format"] else None
     except ValueError as error:
-        raise Failed(f"--format: {error}", EXIT_BAD_ARGUMENTS) from None
-    return Wanted(request, program, line)
+        raise CommandFailed(f"--format: {error}", EXIT_BAD_ARGUMENTS) from None
+    return WatchSpec(request, program, line)
 
 
-def watch(call: Call) -> int:
+def watch(call: Invocation) -> int:
     """Runs `watch`."""
     session = Session(call, patient=True)
     if call.given["interactive"]:
@@ -97,7 +99,7 @@ def reply_members(reply: WatchResponse, canceled: str = "") -> dict[str, Any]:
 class _Watch:
     """One watch and its output, which it does not mix with that of others."""
 
-    def __init__(self, session: Session, one: Wanted, lock: threading.Lock) -> None:
+    def __init__(self, session: Session, one: WatchSpec, lock: threading.Lock) -> None:
         self._session = session
         self._one = one
         self._lock = lock
@@ -188,21 +190,21 @@ class _Interactive:
             try:
                 said = words(text)
             except ValueError as error:
-                raise Failed(str(error), EXIT_BAD_INPUT) from None
+                raise CommandFailed(str(error), EXIT_BAD_INPUT) from None
             if said == ["progress"]:
                 self._ask_progress()
             elif not said or said[0] != "watch":
                 sys.stderr.write(f"Invalid command {text} (only support watch)\n")
             else:
                 self._begin(text, said[1:])
-        raise Failed("error reading watch request line: EOF", EXIT_BAD_INPUT)
+        raise CommandFailed("error reading watch request line: EOF", EXIT_BAD_INPUT)
 
     def _begin(self, text: str, arguments: list[str]) -> None:
         try:
             one = wanted(parse(WATCH.flags, arguments), os.environ)
-        except (BadFlag, HelpWanted) as error:
-            raise Failed(str(error), EXIT_BAD_ARGUMENTS) from None
-        except Failed as error:
+        except (BadFlag, HelpRequested) as error:
+            raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
+        except CommandFailed as error:
             if arguments[-1:] == ["--"]:
                 raise
             sys.stderr.write(f"Invalid command {text} ({error.text})\n")

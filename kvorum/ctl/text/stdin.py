@@ -6,7 +6,7 @@ Passwords from a terminal that does not show them, or from what standard input i
 import sys
 from typing import Final
 
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 
 EXIT_BAD_INPUT: Final = 3
 
@@ -22,7 +22,9 @@ def line() -> str:
     """
     read = sys.stdin.buffer.readline()
     if read.startswith(_UTF_16):
-        raise Failed("standard input is UTF-16, as some programs on Windows write it: give it as UTF-8", EXIT_BAD_INPUT)
+        raise CommandFailed(
+            "standard input is UTF-16, as some programs on Windows write it: give it as UTF-8", EXIT_BAD_INPUT
+        )
     return read.removeprefix(_UTF_8).decode("utf-8", "surrogateescape")
 
 

@@ -1,6 +1,6 @@
 """TLS: contexts from files, who is let in, and files that are renewed while they are in use.
 
-    contexts = Renewed(paths, lambda: server_context(certificate, key, client_ca=ca), log)
+    contexts = Reloadable(paths, lambda: server_context(certificate, key, client_ca=ca), log)
     listener = TlsListener(sock, contexts, server.protocol_factory, refusals, log)
 
 `TlsListener` is in a module of its own, which only those import who have an event loop.
@@ -8,11 +8,11 @@
 
 from kvorum.wire.tls.contexts import client_context, server_context
 from kvorum.wire.tls.files import UnusableFile
-from kvorum.wire.tls.reload import Renewed, RenewedContext
+from kvorum.wire.tls.reload import Reloadable, ReloadingContext
 
 __all__ = [
-    "Renewed",
-    "RenewedContext",
+    "Reloadable",
+    "ReloadingContext",
     "UnusableFile",
     "client_context",
     "server_context",

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvorum.wire.tls.files import load_authorities, load_pair, reason
+from kvorum.wire.tls.files import load_ca_bundle, load_pair, reason
 from kvorum.wire.tls.guard import NOBODY_REFUSED, Certificate, Guard
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
@@ -112,7 +112,7 @@ def server_context(
     if client_ca is not None or client_auth:
         context.verify_mode = ssl.CERT_REQUIRED
     if client_ca is not None:
-        load_authorities(context, client_ca)
+        load_ca_bundle(context, client_ca)
     elif client_auth:
         context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
     _restrict(context, ciphers, versions)
@@ -140,7 +140,7 @@ def client_context(
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     elif ca is not None:
-        load_authorities(context, ca)
+        load_ca_bundle(context, ca)
     else:
         context.load_default_certs()
     if certificate is not None:

@@ -55,7 +55,7 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         raise _unreadable(certificate, error) from None
 
 
-def load_authorities(context: ssl.SSLContext, path: Path) -> None:
+def load_ca_bundle(context: ssl.SSLContext, path: Path) -> None:
     """Whose certificates count. Raises UnusableFile."""
     _load(context, path)
     if not context.cert_store_stats()["x509"]:

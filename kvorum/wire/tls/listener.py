@@ -15,7 +15,7 @@ from typing import Final
 from kvorum.net.listeners import address_text
 from kvorum.telemetry.log import Logger
 from kvorum.wire.tls.contexts import HandshakeFailed
-from kvorum.wire.tls.reload import Renewed
+from kvorum.wire.tls.reload import Reloadable
 
 HANDSHAKES_MAX: Final = 256
 """Connections of one listener whose handshake is under way. One costs about a millisecond of CPU, so these are a
@@ -28,10 +28,10 @@ HANDSHAKE_S: Final = 10.0
 """How long it may take else; with plain connections, how long until the first byte."""
 
 NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
-NO_ROOM_S: Final = 1.0
+DISK_FULL_S: Final = 1.0
 """Pause when no further descriptor can be had."""
 
-SAID_AGAIN_S: Final = 10.0
+LOG_INTERVAL_S: Final = 10.0
 """The same reason for the same host is not logged again so soon …"""
 
 SAID_MAX: Final = 100
@@ -41,8 +41,8 @@ _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte of TLS (RFC 8446, section 5.1); no request in plain text begins with it."""
 
 
-class Refusals:
-    """Tells the log who was not let in, at a limited rate: one line of the same host and reason in `SAID_AGAIN_S`."""
+class RejectionLog:
+    """Tells the log who was not let in, at a limited rate: one line of the same host and reason in `LOG_INTERVAL_S`."""
 
     def __init__(self, log: Logger, text: str, now: Callable[[], float]) -> None:
         self._log = log
@@ -60,7 +60,7 @@ class Refusals:
         if len(self._until) >= SAID_MAX or self._until.get((host, error), now) > now:
             self._left_out += 1
             return
-        self._until[host, error] = now + SAID_AGAIN_S
+        self._until[host, error] = now + LOG_INTERVAL_S
         more = {"not_logged": self._left_out} if self._left_out else {}
         self._left_out = 0
         self._log.warn(self._text, remote_addr=remote, error=error, **more)
@@ -72,9 +72,9 @@ class TlsListener:
     def __init__(
         self,
         sock: socket.socket,
-        contexts: Renewed[ssl.SSLContext],
+        contexts: Reloadable[ssl.SSLContext],
         secure: Callable[[], asyncio.Protocol],
-        refusals: Refusals,
+        refusals: RejectionLog,
         log: Logger,
         *,
         plain: Callable[[], asyncio.Protocol] | None = None,
@@ -132,7 +132,7 @@ class TlsListener:
         except OSError as error:
             if error.errno in NO_ROOM:
                 self._log.warn("accepting no connections for now", reason=(error.strerror or str(error)).lower())
-                self._pause(NO_ROOM_S, self._resume)
+                self._pause(DISK_FULL_S, self._resume)
             return  # else it was broken before it was accepted (accept(2), "Error handling")
         connection.setblocking(False)
         task = self._loop.create_task(self._admit(connection, address_text(address)))

@@ -27,7 +27,7 @@ _Version = tuple[int, int, int, int] | None
 and let the server read it afterwards. None for one that is not there."""
 
 
-class Renewed(Generic[T]):
+class Reloadable(Generic[T]):
     """What `make` makes from files, as new as they are."""
 
     def __init__(
@@ -68,12 +68,12 @@ class Renewed(Generic[T]):
         return made
 
 
-class RenewedContext(ssl.SSLContext):
+class ReloadingContext(ssl.SSLContext):
     """For whoever keeps one context for all its connections: each begins with the newest."""
 
-    _contexts: Renewed[ssl.SSLContext]
+    _contexts: Reloadable[ssl.SSLContext]
 
-    def __new__(cls, contexts: Renewed[ssl.SSLContext]) -> Self:
+    def __new__(cls, contexts: Reloadable[ssl.SSLContext]) -> Self:
         context = super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
         context._contexts = contexts
         return context

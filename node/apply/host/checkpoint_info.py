@@ -9,7 +9,7 @@ import struct
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.node.apply.host.checkpoint_worker import Apart, CheckpointError
+from kvorum.node.apply.host.checkpoint_worker import CheckpointError, CheckpointWorker
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.membership import TABLE, Membership
 from kvorum.pb.internal_pb2 import MembershipState
@@ -18,7 +18,7 @@ _POSITION: Final = struct.Struct("<QQ")  # raft index and term; a MembershipStat
 
 
 @dataclass(frozen=True, slots=True)
-class Contents:
+class CheckpointInfo:
     """Raft index and term of the last whole entry, and the members as of there: MembershipState bytes."""
 
     index: int
@@ -26,14 +26,14 @@ class Contents:
     membership: bytes
 
 
-def read_apart(path: str) -> Contents:
+def read_in_subprocess(path: str) -> CheckpointInfo:
     """Reads in a process of its own, and waits for it: for a thread. Raises CheckpointError."""
     try:
-        packed = Apart("kvorum-checkpoint", _read_packed, path).result()
+        packed = CheckpointWorker("kvorum-checkpoint", _read_packed, path).result()
     except CheckpointError as error:
         raise CheckpointError(f"{path}: {error}") from None
     index, term = _POSITION.unpack_from(packed)
-    return Contents(index, term, packed[_POSITION.size :])
+    return CheckpointInfo(index, term, packed[_POSITION.size :])
 
 
 def _read_packed(path: str) -> bytes:
@@ -41,11 +41,11 @@ def _read_packed(path: str) -> bytes:
     return _POSITION.pack(contents.index, contents.term) + contents.membership
 
 
-def read_contents(path: str) -> Contents:
+def read_contents(path: str) -> CheckpointInfo:
     """Reads here. Raises what the database raises."""
     database = Database(path, read_only=True)
     database.verify()  # the files are sent as they are, so damage would spread to the follower
     cursor = database.position.cursor
     state: MembershipState = Membership(database.scan(TABLE, bytes((TABLE[0] + 1,)))).state()
     database.close()
-    return Contents(cursor.index, cursor.term, state.SerializeToString(deterministic=True))
+    return CheckpointInfo(cursor.index, cursor.term, state.SerializeToString(deterministic=True))

@@ -22,7 +22,7 @@ class CheckpointError(Exception):
     """A checkpoint cannot be made or read."""
 
 
-class Apart:
+class CheckpointWorker:
     """`work(*paths)`, a function of a module, under way in a process called `name`, which ends with this one."""
 
     def __init__(self, name: str, work: Callable[..., bytes], *paths: str) -> None:

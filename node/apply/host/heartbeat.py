@@ -16,7 +16,7 @@ from kvorum.runtime.lifeline import Lifeline
 INTERVAL_S: Final = 1.0
 
 
-class Progress:
+class HeartbeatThread:
     """`with` it around work that may take long; `close` ends its thread."""
 
     def __init__(self, lifeline: Lifeline) -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Protocol
 
-from kvorum.node.apply.host.checkpoint_info import Contents, read_apart
-from kvorum.node.apply.host.heartbeat import Progress
+from kvorum.node.apply.host.checkpoint_info import CheckpointInfo, read_in_subprocess
+from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.quota import is_no_space
 from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
@@ -79,10 +79,10 @@ class Host(Protocol):
     def restart(self, reason: str) -> None:
         """Requests a new generation."""
 
-    def run_aside(self, name: str, work: Callable[[], None]) -> Job:
+    def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
         """Starts work that must not hold up the turns; it handles its own exceptions."""
 
-    def read_checkpoint(self, path: str) -> Contents:
+    def read_checkpoint(self, path: str) -> CheckpointInfo:
         """What a checkpoint holds; called aside, and may take long. Raises CheckpointError."""
 
     def close(self) -> None:
@@ -104,11 +104,11 @@ class ProcessHost:
         self._confirm = confirm
         self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
-        self.working: AbstractContextManager[None] = Progress(lifeline)
+        self.working: AbstractContextManager[None] = HeartbeatThread(lifeline)
         self.beat: Callable[[float], None] = lifeline.beat
         self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation
         self._progress = self.working
-        self.read_checkpoint: Callable[[str], Contents] = read_apart
+        self.read_checkpoint: Callable[[str], CheckpointInfo] = read_in_subprocess
         self._db_path = db_path
         self._snap_path = snap_path
         self._lifeline = lifeline
@@ -213,7 +213,7 @@ class ProcessHost:
         """See Host."""
         self._lifeline.restart(reason)
 
-    def run_aside(self, name: str, work: Callable[[], None]) -> Job:
+    def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
         """See Host."""
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()

@@ -16,8 +16,8 @@ from google.protobuf.message import Message
 
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth.guard import Guard
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, USERS_FORMAT, Cursor
@@ -33,8 +33,8 @@ from kvorum.node.links.requests import (
     RECORD,
     REPLY,
     USERS_SEQUENCE,
+    AuthMethod,
     Batch,
-    Known,
     Op,
     batches,
     pack_user,
@@ -123,14 +123,14 @@ class BrokenInvariant(Exception):
     """An agreed request could not be executed: the member stops, since skipping it would part it from the others."""
 
 
-class PhysicalWaits(Protocol):
+class CompactionWaiters(Protocol):
     """Answers that are held until a compaction's rows are gone (C7)."""
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
         """Send `reply` to the request `sequence` of `origin` when the compaction under way has ended."""
 
 
-class Machine:
+class StateMachine:
     """Store, leases, members and alarms, changed only by `step`.
 
     `load` takes a frame of entries, `step` executes some of it; a commit of `cursor` fits between any two steps, also
@@ -146,12 +146,12 @@ class Machine:
         lessor: Lessor,
         membership: Membership,
         alarms: Alarms,
-        users: Users,
-        physical: PhysicalWaits,
+        users: AuthStore,
+        physical: CompactionWaiters,
         logged_in: Callable[[str, bytes], None] = lambda _token, _user: None,
         apart: Callable[[int, Handler], Handler] = lambda _op, handler: handler,
         fronts: Iterable[int] = (),
-        guard: Guard | None = None,
+        guard: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
         """`logged_in` is told of each new token and whose it is (`pack_user`). `apart` may wrap the handlers of all
@@ -164,7 +164,7 @@ class Machine:
         self.alarms = alarms
         self.users = users
         self._rights = users.rights
-        self.guard = guard or Guard(users, lessor)
+        self.guard = guard or Authorizer(users, lessor)
         self._may_grow = may_grow
         self.applied_index = store.cursor.index
         self.applied_term = store.cursor.term
@@ -397,7 +397,7 @@ class Machine:
         login = Login.FromString(body)
         self.users.check_login(login.name, login.hash)
         token = f"{login.prefix}.{self.applied_index + 1}"
-        self._logged_in(token, pack_user(login.name, self.users.revision, Known.LOGIN))
+        self._logged_in(token, pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()
 
     def _publish(self, body: bytes) -> bytes:

@@ -25,7 +25,7 @@ class AutoCompactor(Protocol):
         """The compaction to `revision` was agreed on. One that fails is asked for again at a later tick."""
 
 
-class ByTime:
+class PeriodicCompactor:
     """Keeps the history of the last `period_s` seconds, sampled ten times per interval (of at most an hour)."""
 
     def __init__(self, period_s: float, now_s: float) -> None:
@@ -53,7 +53,7 @@ class ByTime:
         self._due_at = now_s + self._interval_s
 
 
-class ByRevision:
+class RevisionCompactor:
     """Keeps the last `retention` revisions; looks every five minutes."""
 
     def __init__(self, retention: int, now_s: float) -> None:
@@ -79,5 +79,5 @@ def of_settings(settings: config.AutoCompaction, now_s: float) -> AutoCompactor 
     if not settings.enabled:
         return None
     if settings.mode is config.CompactionMode.PERIODIC:
-        return ByTime(settings.retention_s, now_s)
-    return ByRevision(settings.retention_revisions, now_s)
+        return PeriodicCompactor(settings.retention_s, now_s)
+    return RevisionCompactor(settings.retention_revisions, now_s)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage, is_database_error
 from kvorum.node.apply.outbox import Outbox
@@ -32,7 +32,7 @@ class Compactor:
         self,
         compaction: Compaction,
         outbox: Outbox,
-        figures: ApplyFigures,
+        figures: ApplyMetrics,
         now: Callable[[], float],
         logger: Logger,
         *,

@@ -25,7 +25,7 @@ from kvorum.telemetry.log import Logger
 FIRST_SEQUENCE: Final = 1
 
 
-class OwnRequests:
+class InternalProposals:
     """Requests of apply's own, and the answers to them. What is not answered in `timeout_s` never will be.
 
     `send(process, kind, payload)` is the links'; `now` is always monotonic seconds.

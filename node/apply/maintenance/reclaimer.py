@@ -83,7 +83,7 @@ class Reclaimer:
             and not self._migration.has_rows
             and (is_verified if self._migration.in_progress else self._has_garbage())
         ):
-            self._job = self._host.run_aside("reclaim", self._rewrite)
+            self._job = self._host.run_in_thread("reclaim", self._rewrite)
 
     def _has_garbage(self) -> bool:
         blobs, compaction = self._database.blob_usage, self._store.compaction

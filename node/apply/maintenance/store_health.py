@@ -104,7 +104,7 @@ class StoreHealth:
             self._probe_at = now + delay_s
         elif now >= self._probe_at:
             self._probe_at = now + max(delay_s, needed_bytes / PROBE_BYTES_PER_S)
-            self._probe = self._host.run_aside("disk-probe", lambda: self._run_probe(needed_bytes))
+            self._probe = self._host.run_in_thread("disk-probe", lambda: self._run_probe(needed_bytes))
 
     def _run_probe(self, size_bytes: int) -> None:
         try:

@@ -23,8 +23,8 @@ _VALUES_BYTES: Final = 4 << 20
 """Large values have a cache of their own, so that they do not evict the entries."""
 
 
-# A live key: its stored row (see `Current.load`), create_revision, mod_revision, version, lease. A plain tuple: making
-# a NamedTuple costs 0.3 us more, on every put.
+# A live key: its stored row (see `CurrentKeys.load`), create_revision, mod_revision, version, lease. A plain tuple:
+# making a NamedTuple costs 0.3 us more, on every put.
 Entry = tuple[bytes, int, int, int, int]
 
 
@@ -34,7 +34,7 @@ def entry_of(stored: bytes) -> Entry:
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
 
-class Current:
+class CurrentKeys:
     """Index and cache over the `current` table of a database, the batch being built included.
 
     The cache has two generations: when the young one has its half of the bytes it becomes the old one, and what is

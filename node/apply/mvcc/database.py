@@ -326,12 +326,12 @@ class Database:
         self.pending = {}
         self.position = position
 
-    def write_apart(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def write_in_subprocess(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Write rows at once, beside the batch being built: for the slices of a compaction."""
         self._write(rows)
 
     def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """As `write_apart`, while every existing View keeps its rows."""
+        """As `write_in_subprocess`, while every existing View keeps its rows."""
         self.before_deletes.append(self.seeker())
         self.before_deletes = []
         self._write(rows)

@@ -3,7 +3,7 @@
 from typing import Final, Protocol
 
 from kvorum.node.apply.mvcc import engine
-from kvorum.node.apply.mvcc.current import Current, Entry
+from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import Deltas
 from kvorum.node.apply.mvcc.message import deleted_key_value, key_value, tombstone
@@ -55,7 +55,7 @@ class Keyspace:
     )
 
     def __init__(
-        self, database: Database, current: Current, leases: Leases, compacted_revision: int, live_bytes: int
+        self, database: Database, current: CurrentKeys, leases: Leases, compacted_revision: int, live_bytes: int
     ) -> None:
         self.database = database
         self.current = current

@@ -16,7 +16,7 @@ from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
 from kvorum.node.apply.mvcc.message import SHORT, VARINT, strip_value, varint
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions
 from kvorum.node.apply.mvcc.pointers import has_pointer, load_all, metadata
-from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, Reading
+from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, SlicedRead
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -59,7 +59,7 @@ def key_values(keyspace: Keyspace, request: RangeRequest, stored: Iterator[bytes
     return keyspace.current.load_all(stored)
 
 
-class RangeRead(Reading):
+class RangeRead(SlicedRead):
     """A RangeRequest being answered. `step` until it returns the RangeResponse, which begins with `header`.
 
     The view is that of the moment of creation. A past revision that is compacted while the read runs may end it with

@@ -8,7 +8,7 @@ WHOLE_BYTES: Final = 2 << 20
 front for 10 ms each time that it is copied."""
 
 
-class Reading(ABC):
+class SlicedRead(ABC):
     """A reply that is worked out in slices, while others are served."""
 
     __slots__ = ()

@@ -12,7 +12,7 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.current import Current
+from kvorum.node.apply.mvcc.current import CurrentKeys
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position, View
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
@@ -23,9 +23,9 @@ from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, size_of
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
-from kvorum.node.apply.mvcc.sliced_read import Reading
+from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.stream import RangeStream
-from kvorum.node.apply.mvcc.txn import Writing, check_put, delete_body, execute, plan, prev_kv_field, put_values
+from kvorum.node.apply.mvcc.txn import WriteTxn, check_put, delete_body, execute, plan, prev_kv_field, put_values
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import GuardedPut
 from kvorum.pb.rpc_pb2 import (
@@ -37,7 +37,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
 )
 
-__all__ = ["Reading", "Store"]
+__all__ = ["SlicedRead", "Store"]
 
 CACHE_BYTES: Final = 32 * MIB
 
@@ -54,7 +54,7 @@ _LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the position th
 SMALL_ROWS: Final = 1000
 
 
-class _Hashing(Reading):
+class _Hashing(SlicedRead):
     """A checksum: steps `run` until it is done, then takes the body from it."""
 
     __slots__ = ("_header", "_run")
@@ -67,7 +67,7 @@ class _Hashing(Reading):
         return self._header + self._run.body() if self._run.step(rows) else None
 
 
-class _Ready(Reading):
+class _Ready(SlicedRead):
     """A reply that is there already."""
 
     __slots__ = ("_reply",)
@@ -94,7 +94,7 @@ class Store:
         keys, live_bytes = _live_keys(database)
         self.compaction = Compaction(database)
         self.keyspace = Keyspace(
-            database, Current(database, keys, cache_bytes), leases, self.compaction.compacted_revision, live_bytes
+            database, CurrentKeys(database, keys, cache_bytes), leases, self.compaction.compacted_revision, live_bytes
         )
         self.migration = Migration(database)
         self.hashes_compactions = False
@@ -158,7 +158,7 @@ class Store:
 
     def delete_range(self, request: bytes) -> bytes:
         """DeleteRangeRequest to DeleteRangeResponse."""
-        writing = Writing(self.keyspace)
+        writing = WriteTxn(self.keyspace)
         body = delete_body(writing, DeleteRangeRequest.FromString(request))
         self._finish(writing)
         return self.header() + body
@@ -166,7 +166,7 @@ class Store:
     def txn(self, request: bytes) -> bytes:
         """TxnRequest to TxnResponse, for read-only ones too. Raises what the checks of its path raise, see `plan`."""
         path = plan(self.keyspace, TxnRequest.FromString(request))
-        writing = Writing(self.keyspace)
+        writing = WriteTxn(self.keyspace)
         body = execute(self.keyspace, path, writing)
         self._finish(writing)
         return self.header() + body
@@ -189,7 +189,7 @@ class Store:
 
         For a revoked lease, whose keys come sorted (L20).
         """
-        writing = Writing(self.keyspace)
+        writing = WriteTxn(self.keyspace)
         for key in keys:
             entry = self.keyspace.current.get(key)
             if entry is not None:
@@ -214,7 +214,7 @@ class Store:
         self.keyspace.compacted_revision = revision
         return self.header()
 
-    def _finish(self, writing: Writing) -> None:
+    def _finish(self, writing: WriteTxn) -> None:
         if writing.changes:
             self._events.append((writing.main, writing.changes))
 
@@ -270,8 +270,8 @@ class Store:
             )
         )
 
-    def begin_range(self, request: bytes) -> bytes | Reading:
-        """As `range`, but a long one as a `Reading`, to be stepped while others are served.
+    def begin_range(self, request: bytes) -> bytes | SlicedRead:
+        """As `range`, but a long one as a `SlicedRead`, to be stepped while others are served.
 
         The request need not be checked: raises DecodeError, EmptyKey, InvalidSortOption (P7, R1, R2), too.
         """
@@ -289,7 +289,7 @@ class Store:
         """RangeRequest to RangeStreamResponses, one by one. Raises FutureRev, Compacted."""
         return RangeStream(self.keyspace, self._headers, RangeRequest.FromString(request), max_request_bytes)
 
-    def begin_hash_kv(self, request: bytes) -> Reading:
+    def begin_hash_kv(self, request: bytes) -> SlicedRead:
         """HashKVRequest to HashKVResponse. Raises FutureRev, Compacted (H6)."""
         revision = HashKVRequest.FromString(request).revision
         stored = self.compaction.hash_of(revision) if revision > 0 else None
@@ -302,7 +302,7 @@ class Store:
         asked = revision or self.keyspace.committed_revision
         return _Hashing(self.header(), HashRun(self.database, asked, self.keyspace.compacted_revision))
 
-    def begin_hash(self) -> Reading:
+    def begin_hash(self) -> SlicedRead:
         """HashResponse: over the whole storage."""
         return _Hashing(self.header(), StorageHash(self.database))
 

@@ -33,14 +33,14 @@ _ABSENT: Final[Entry] = (b"", 0, 0, 0, 0)
 _LOOK_UPS: Final = 4
 
 
-class Path(NamedTuple):
+class TxnPath(NamedTuple):
     """The branch a transaction takes, nested ones resolved too."""
 
     succeeded: bool
-    steps: "list[PutRequest | RangeRequest | DeleteRangeRequest | Path]"
+    steps: "list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath]"
 
 
-class Writing:
+class WriteTxn:
     """One write transaction: its revision, its next sub revision, and the changes it makes."""
 
     __slots__ = ("_before", "_keyspace", "changes", "main", "sub")
@@ -88,7 +88,7 @@ class Writing:
         self._keyspace.revision = self.main
 
 
-def plan(keyspace: Keyspace, request: TxnRequest) -> Path:
+def plan(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
     """Evaluate the compares, and check every operation on the path taken.
 
     Raises what the first operation that fails has wrong: a put LeaseNotFound or KeyNotFound, a range FutureRev or
@@ -103,9 +103,9 @@ def plan(keyspace: Keyspace, request: TxnRequest) -> Path:
     return path
 
 
-def _resolve(keyspace: Keyspace, request: TxnRequest) -> Path:
+def _resolve(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
     succeeded = all(holds(keyspace, compare) for compare in request.compare)
-    steps: list[PutRequest | RangeRequest | DeleteRangeRequest | Path] = []
+    steps: list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath] = []
     for operation in request.success if succeeded else request.failure:
         match operation.WhichOneof("request"):
             case "request_put":
@@ -118,12 +118,12 @@ def _resolve(keyspace: Keyspace, request: TxnRequest) -> Path:
                 steps.append(_resolve(keyspace, operation.request_txn))
             case None:
                 raise ApiError(errors.KEY_NOT_FOUND)
-    return Path(succeeded, steps)
+    return TxnPath(succeeded, steps)
 
 
-def _operations(path: Path) -> Iterator[PutRequest | RangeRequest | DeleteRangeRequest]:
+def _operations(path: TxnPath) -> Iterator[PutRequest | RangeRequest | DeleteRangeRequest]:
     for step in path.steps:
-        if isinstance(step, Path):
+        if isinstance(step, TxnPath):
             yield from _operations(step)
         else:
             yield step
@@ -209,7 +209,7 @@ def put_values(keyspace: Keyspace, request: PutRequest) -> tuple[bytes, int]:
     return value, lease
 
 
-def execute(keyspace: Keyspace, path: Path, writing: Writing) -> bytes:
+def execute(keyspace: Keyspace, path: TxnPath, writing: WriteTxn) -> bytes:
     """Run the operations of a checked path; returns the TxnResponse without its header."""
     parts = [b"\x10\x01"] if path.succeeded else []
     for step in path.steps:
@@ -227,7 +227,7 @@ def execute(keyspace: Keyspace, path: Path, writing: Writing) -> bytes:
     return b"".join(parts)
 
 
-def _put(keyspace: Keyspace, request: PutRequest, writing: Writing) -> bytes:
+def _put(keyspace: Keyspace, request: PutRequest, writing: WriteTxn) -> bytes:
     key = request.key
     if request.ignore_value or request.ignore_lease:
         value, lease = put_values(keyspace, request)
@@ -244,7 +244,7 @@ def prev_kv_field(keyspace: Keyspace, request: PutRequest, previous: Entry | Non
     return repeated(b"\x12", [keyspace.current.load(previous[0])])
 
 
-def delete_body(writing: Writing, request: DeleteRangeRequest) -> bytes:
+def delete_body(writing: WriteTxn, request: DeleteRangeRequest) -> bytes:
     """Delete, and return the DeleteRangeResponse without its header."""
     deleted, prev_kvs = writing.delete(request.key, request.range_end, prev_kv=request.prev_kv)
     return (b"\x10" + varint(deleted) if deleted else b"") + repeated(b"\x1a", prev_kvs)

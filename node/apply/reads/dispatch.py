@@ -19,16 +19,16 @@ from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
 from kvorum.node.apply.machine.downgrade import validate_downgrade
-from kvorum.node.apply.machine.state_machine import Machine
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES
 from kvorum.node.apply.mvcc.store import lone_key
 from kvorum.node.apply.outbox import Outbox, Reader
-from kvorum.node.apply.read_index import RANGE, ReadIndex, Waiting, split
+from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split
 from kvorum.node.apply.reads.leases import LeaseReads
-from kvorum.node.apply.reads.sliced import Ask, LongReads
-from kvorum.node.apply.timing import Read, Times
+from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
+from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.check import check_range
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
 from kvorum.node.links.requests import DEFERRABLE, DEFERRED, OWN, READ, REPLY, Op, is_user, pack_read
@@ -65,29 +65,30 @@ Parked = tuple[bytes, int, bool, float]
 was."""
 
 
-class Reads(LongReads):
+class ReadDispatcher(SlicedReads):
     """Answers READS frames into the outbox; `run` goes on with the long ones.
 
-    `now` is a monotonic clock, `run_aside` is `Host`'s. What has to wait for others fails after `request_timeout_s`.
+    `now` is a monotonic clock, `run_in_thread` is `Host`'s. What has to wait for others fails after
+    `request_timeout_s`.
     """
 
     def __init__(
         self,
-        machine: Machine,
+        machine: StateMachine,
         outbox: Outbox,
-        figures: ApplyFigures,
+        figures: ApplyMetrics,
         leadership: Leadership,
         now: Callable[[], float],
-        run_aside: Callable[[str, Callable[[], None]], Job],
+        run_in_thread: Callable[[str, Callable[[], None]], Job],
         *,
         max_request_bytes: int,
         request_timeout_s: float,
-        times: Times,
+        times: ApplyTimer,
         tokens: SimpleTokens,
-        on_defragment: Callable[[bool], None] = lambda _is_under_way: None,
+        on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
         """`on_defragment` is told when a defragmentation begins and when it has ended."""
-        super().__init__(machine, outbox, figures, now, run_aside, times, max_request_bytes, on_defragment)
+        super().__init__(machine, outbox, figures, now, run_in_thread, times, max_request_bytes, on_defragment)
         self._leadership = leadership
         self._tokens = tokens
         self._request_timeout_s = request_timeout_s
@@ -140,7 +141,7 @@ class Reads(LongReads):
             if not self._leadership.leader:
                 waits = self._without_faulty(reader, waits, at)
             if len(waits) > at and not self.read_index.add(reader, waits, at, now):
-                self.fail([Waiting(reader, waits, at, now)], errors.REQUEST_TOO_MANY_REQUESTS)
+                self.fail([PendingReads(reader, waits, at, now)], errors.REQUEST_TOO_MANY_REQUESTS)
         if others is not None:
             self._park(reader, others, at, False, now)
 
@@ -153,12 +154,12 @@ class Reads(LongReads):
             parked = self._parked[reader] = deque()
         parked.append((data, at, is_current, came_s))
 
-    def release(self, ready: Iterable[Waiting]) -> None:
+    def release(self, ready: Iterable[PendingReads]) -> None:
         """These have what they waited for, and wait for `answer` now."""
         for reader, data, at, until in ready:
             self._park(reader, data, at, True, until - self._request_timeout_s)
 
-    def fail(self, given_up: Iterable[Waiting], status: Status) -> None:
+    def fail(self, given_up: Iterable[PendingReads], status: Status) -> None:
         """These get no read index. A range with a fault of its own gets the error of that (P1)."""
         for reader, data, at, _ in given_up:
             data = self._without_faulty(reader, data, at)
@@ -266,7 +267,9 @@ class Reads(LongReads):
                             read = begin_range(body)
                     if type(read) is not bytes:  # isinstance asks the abstract class first: 0.2 us
                         # Begun once more when its turn comes: until then this view would grow old.
-                        self._later(Ask(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body))
+                        self._later(
+                            ReadRequest(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body)
+                        )
                         later += 1
                         continue
                     reply = read
@@ -278,7 +281,7 @@ class Reads(LongReads):
                     if op in handlers:
                         reply = handlers[op](body)
                     else:
-                        begun = self._begin(Ask(front, sequence, op, body, came_s, asks, flags), is_current)
+                        begun = self._begin(ReadRequest(front, sequence, op, body, came_s, asks, flags), is_current)
                         if begun is None:
                             continue
                         txns += 1
@@ -309,7 +312,7 @@ class Reads(LongReads):
         self._outbox.add(front, replies)
         return at
 
-    def _begin(self, ask: Ask, is_current: bool) -> bytes | None:
+    def _begin(self, ask: ReadRequest, is_current: bool) -> bytes | None:
         """Work that may take several slices, or an answer that has to wait: then None."""
         front, sequence, op, body, _, asks, _ = ask
         store = self._machine.store
@@ -384,7 +387,7 @@ def _records(data: bytes, at: int) -> Iterator[tuple[int, int, bytes, bytes]]:
         at = after
 
 
-def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[Read]:
+def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[CompletedRead]:
     """The ranges and transactions from offset `at` on that these packed replies answer."""
     said = {}
     for packed in replies:
@@ -393,7 +396,7 @@ def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[Read]:
     for sequence, op, body, _ in _records(data, at):
         if sequence in said and op in (Op.RANGE, Op.TXN_READ):
             code, reply = said[sequence]
-            yield Read(op, body, b"", reply.decode()) if code else Read(op, body, reply)
+            yield CompletedRead(op, body, b"", reply.decode()) if code else CompletedRead(op, body, reply)
 
 
 def _is_forward(data: bytes, at: int) -> bool:

@@ -14,8 +14,8 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.lessor import NOT_PRIMARY, WAIT
-from kvorum.node.apply.machine.state_machine import Machine
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.read_index import ReadIndex
 from kvorum.node.links.requests import ELSEWHERE, Op, pack_read
@@ -46,9 +46,9 @@ class LeaseReads:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: StateMachine,
         outbox: Outbox,
-        figures: ApplyFigures,
+        figures: ApplyMetrics,
         now: Callable[[], float],
         leadership: Leadership,
         read_index: ReadIndex,

@@ -10,14 +10,14 @@ from typing import Final, NamedTuple
 
 from kvorum.errors import ApiError, Code
 from kvorum.node.apply.host.host import Job
-from kvorum.node.apply.machine.state_machine import Machine
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe
-from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, Reading
+from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.reads.txn import TxnRead
-from kvorum.node.apply.timing import Read, Times
+from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
 from kvorum.node.links.stats import Histogram
 
@@ -42,7 +42,7 @@ MAX_WAITING: Final = 1000
 or a thread; those beyond begin later."""
 
 
-class Ask(NamedTuple):
+class ReadRequest(NamedTuple):
     """One read, and when it came."""
 
     reader: Reader
@@ -59,24 +59,24 @@ class Ask(NamedTuple):
 class _Flow:
     """A RangeStream in progress. While paused it has no task, so stalled clients cannot use up the tasks."""
 
-    ask: Ask
+    ask: ReadRequest
     stream: RangeStream | None = None
     credit: int = STREAM_WINDOW
     is_paused: bool = False
     is_cancelled: bool = False
 
 
-class LongReads:
+class SlicedReads:
     """Those under way, and those that wait. Their answers go into the outbox."""
 
     def __init__(
         self,
-        machine: Machine,
+        machine: StateMachine,
         outbox: Outbox,
-        figures: ApplyFigures,
+        figures: ApplyMetrics,
         now: Callable[[], float],
-        run_aside: Callable[[str, Callable[[], None]], Job],
-        times: Times,
+        run_in_thread: Callable[[str, Callable[[], None]], Job],
+        times: ApplyTimer,
         max_request_bytes: int,
         on_defragment: Callable[[bool], None],
     ) -> None:
@@ -84,7 +84,7 @@ class LongReads:
         self._outbox = outbox
         self._figures = figures
         self._now = now
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._times = times
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
@@ -115,10 +115,10 @@ class LongReads:
             if not tasks:
                 break
             task = tasks.popleft()
-            can_go_on = next(task, None)
-            if can_go_on:
+            can_continue = next(task, None)
+            if can_continue:
                 tasks.append(task)
-            elif can_go_on is not None:
+            elif can_continue is not None:
                 waiting.append(task)
         more = bool(tasks or (queued and len(waiting) < MAX_WAITING))
         tasks.extend(waiting)
@@ -130,7 +130,7 @@ class LongReads:
         self._queued.clear()
         self._flows.clear()
 
-    def _txn(self, ask: Ask) -> bytes | None:
+    def _txn(self, ask: ReadRequest) -> bytes | None:
         """The answer to a transaction that only reads; None: it comes later."""
         store = self._machine.store
         txn = TxnRead(store.keyspace, ask.body, store.header())
@@ -140,11 +140,11 @@ class LongReads:
         self._later(ask, lambda: TxnRead(store.keyspace, ask.body, store.header()))
         return None
 
-    def _stream(self, ask: Ask) -> None:
+    def _stream(self, ask: ReadRequest) -> None:
         flow = self._flows[ask.reader, ask.sequence] = _Flow(ask)
         self._queued.append(self._streamed(flow))
 
-    def _credit_stream(self, ask: Ask) -> None:
+    def _credit_stream(self, ask: ReadRequest) -> None:
         sequence, goes_on = STREAM_CREDIT.unpack(ask.body)
         self._outbox.reply(ask.reader, ask.sequence, b"")  # the front paces its batches by their replies
         flow = self._flows.get((ask.reader, sequence))
@@ -161,10 +161,12 @@ class LongReads:
             self._defragmenting = True
             self._queued.append(self._defragmented())
 
-    def _later(self, ask: Ask, begin: Callable[[], bytes | Reading], took_s: Histogram | None = None) -> None:
+    def _later(
+        self, ask: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
+    ) -> None:
         self._queued.append(self._stepped(ask, begin, took_s))
 
-    def _stepped(self, ask: Ask, begin: Callable[[], bytes | Reading], histogram: Histogram | None) -> Task:
+    def _stepped(self, ask: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None) -> Task:
         front, sequence, op, body, came_s, _, flags = ask
         while not self._outbox.open(front):
             yield False
@@ -184,7 +186,7 @@ class LongReads:
                     yield True
                 pieces = slice_
         except (ApiError, ReadFailed) as error:
-            self._times.read_alone(came_s, started, Read(op, body, b"", error.status.message))
+            self._times.read_alone(came_s, started, CompletedRead(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
             return
         if histogram is not None:
@@ -192,12 +194,12 @@ class LongReads:
         size_bytes = sum(map(len, pieces))
         if size_bytes <= WHOLE_BYTES or isinstance(front, bytes):
             reply = b"".join(pieces)
-            self._times.read_alone(came_s, started, Read(op, body, reply))
+            self._times.read_alone(came_s, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)
         elif flags & DEFERRABLE:
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
-            self._times.read_alone(came_s, started, Read(op, body, pieces[-1], size_bytes=size_bytes))
+            self._times.read_alone(came_s, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes))
             del reading  # with its view of the database
             yield from self._in_pieces(front, sequence, pieces, size_bytes)
 
@@ -218,7 +220,7 @@ class LongReads:
             at += len(piece)
             yield True
 
-    def _check_again(self, ask: Ask) -> None:
+    def _check_again(self, ask: ReadRequest) -> None:
         """What waited for its turn reads what is there now, so the rights of now count. Raises ApiError."""
         if ask.asks:  # else users were off when it came
             self._machine.check_read(ask.op, ask.asks, ask.body)
@@ -283,7 +285,7 @@ class LongReads:
 
             started = self._now()
             self._figures.defrag_inflight = 1
-            thread = self._run_aside("defragment", work)
+            thread = self._run_in_thread("defragment", work)
             while thread.is_alive():
                 yield False
             self._figures.defrag_inflight = 0

@@ -7,12 +7,12 @@ from collections import deque
 from kvorum.node.apply.mvcc.keyspace import Keyspace
 from kvorum.node.apply.mvcc.message import Headers, varint
 from kvorum.node.apply.mvcc.ranges import RangeRead
-from kvorum.node.apply.mvcc.sliced_read import Reading
+from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.txn import plan
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 
 
-class TxnRead(Reading):
+class TxnRead(SlicedRead):
     """A TxnRequest whose branches hold ranges alone, being answered. `rows` estimates the work.
 
     All its ranges show the moment of creation. `header` is the TxnResponse's.
@@ -43,7 +43,7 @@ class TxnRead(Reading):
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
     def step(self, rows: int) -> bytes | None:
-        """As `Reading.step`: some of one range."""
+        """As `SlicedRead.step`: some of one range."""
         pieces = self.pieces(rows)
         return None if pieces is None else b"".join(pieces)
 

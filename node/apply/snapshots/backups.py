@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from kvorum.node.apply.host.checkpoint_worker import Apart, CheckpointError
+from kvorum.node.apply.host.checkpoint_worker import CheckpointError, CheckpointWorker
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe
-from kvorum.node.apply.snapshots.checkpoint import Checkpointed, make_checkpoint
+from kvorum.node.apply.snapshots.checkpoint import CheckpointSource, make_checkpoint
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import BACKUP as NAME
@@ -27,7 +27,7 @@ Ask = tuple[int, int]
 """Front, and its number of the ask."""
 
 
-class Measured(Checkpointed, Protocol):
+class SizedDatabase(CheckpointSource, Protocol):
     """The database."""
 
     @property
@@ -39,8 +39,8 @@ class Measured(Checkpointed, Protocol):
         """Files and memory together: more than the file takes, which has each key's versions once."""
 
 
-class Writing(Protocol):
-    """A file being written; `Apart` is one."""
+class ExportJob(Protocol):
+    """A file being written; `CheckpointWorker` is one."""
 
     def result(self) -> bytes:
         """Waits for its end. Raises CheckpointError."""
@@ -49,25 +49,26 @@ class Writing(Protocol):
         """Ends it at once."""
 
 
-def write_apart(checkpoint: str, path: str) -> Writing:
+def write_in_subprocess(checkpoint: str, path: str) -> ExportJob:
     """Begins to write the file."""
-    return Apart("kvorum-backup", write_backup, checkpoint, path)
+    return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path)
 
 
 class Backups:
-    """What fronts asked for. `run_aside`, `now` and `free_bytes` are `Host`'s; `took` is told the seconds of each."""
+    """What fronts asked for. `run_in_thread`, `now` and `free_bytes` are `Host`'s; `took` is told the seconds of
+    each."""
 
     def __init__(
         self,
-        database: Measured,
+        database: SizedDatabase,
         snap_path: str,
         logger: Logger,
         *,
-        run_aside: Callable[[str, Callable[[], None]], Job],
+        run_in_thread: Callable[[str, Callable[[], None]], Job],
         now: Callable[[], float],
         free_bytes: Callable[[], int],
         took: Callable[[float], None],
-        write: Callable[[str, str], Writing] = write_apart,
+        write: Callable[[str, str], ExportJob] = write_in_subprocess,
         files: Files | None = None,
         on_damage: Callable[[ReadFailed], None] = lambda _error: None,
     ) -> None:
@@ -75,7 +76,7 @@ class Backups:
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._now = now
         self._free_bytes = free_bytes
         self._took = took
@@ -86,7 +87,7 @@ class Backups:
         self._runs = 0
         self._job: Job | None = None
         self._failure = ""  # of the last run
-        self._writing: Writing | None = None
+        self._writing: ExportJob | None = None
         self._closed = False
 
     @property
@@ -131,7 +132,7 @@ class Backups:
             self._failure = ""
             # Clients may have read these. They are written when the disk has room.
             is_behind = bool(self._database.pending)
-            self._job = self._run_aside("backup", partial(self._make, is_behind))
+            self._job = self._run_in_thread("backup", partial(self._make, is_behind))
 
     def _place(self, front: int, number: int) -> str:
         return f"{self._snap_path}/{NAME}{front}-{number}"
@@ -144,7 +145,7 @@ class Backups:
         try:
             if is_behind:
                 raise CheckpointError("the last changes wait for room on the disk")
-            self._check_room()
+            self._check_capacity()
             make_checkpoint(self._database, checkpoint, self._free_bytes())
             self._writing = self._write(checkpoint, path)
             if self._closed:  # just before the line above
@@ -171,7 +172,7 @@ class Backups:
         except OSError as error:
             self._logger.warn("cannot remove the files of a snapshot", path=path, error=str(error))
 
-    def _check_room(self) -> None:
+    def _check_capacity(self) -> None:
         """A file that fills the disk would stop all writes."""
         free_bytes, size_bytes = self._free_bytes(), self._database.size_bytes
         if free_bytes < size_bytes + RESERVE_BYTES:

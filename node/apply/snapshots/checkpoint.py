@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from kvorum.node.apply.host.checkpoint_info import Contents
+from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
@@ -32,7 +32,7 @@ FLUSHES_MAX: Final = 5
 _TEXT_MAX_BYTES: Final = 2000
 
 
-class Checkpointed(Protocol):
+class CheckpointSource(Protocol):
     """The database."""
 
     @property
@@ -46,7 +46,7 @@ class Checkpointed(Protocol):
         """Hard links of the files at `path`."""
 
 
-def make_checkpoint(database: Checkpointed, path: str, free_bytes: int) -> None:
+def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> None:
     """Makes one at `path`, in a thread. Raises CheckpointError without room for it, and what the database raises."""
     unflushed_bytes = database.unflushed_bytes
     if free_bytes < unflushed_bytes + RESERVE_BYTES:  # a flush that fails stops all writes for seconds
@@ -59,16 +59,16 @@ def make_checkpoint(database: Checkpointed, path: str, free_bytes: int) -> None:
 
 
 class Checkpoints:
-    """What raft asked for, and what became of it. `run_aside`, `read`, `now` and `free_bytes` are `Host`'s."""
+    """What raft asked for, and what became of it. `run_in_thread`, `read`, `now` and `free_bytes` are `Host`'s."""
 
     def __init__(
         self,
-        database: Checkpointed,
+        database: CheckpointSource,
         snap_path: str,
         logger: Logger,
         *,
-        run_aside: Callable[[str, Callable[[], None]], Job],
-        read: Callable[[str], Contents],
+        run_in_thread: Callable[[str, Callable[[], None]], Job],
+        read: Callable[[str], CheckpointInfo],
         now: Callable[[], float],
         free_bytes: Callable[[], int],
         took: Callable[[float], None],
@@ -77,7 +77,7 @@ class Checkpoints:
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._now = now
         self._free_bytes = free_bytes
         self._took = took
@@ -97,7 +97,7 @@ class Checkpoints:
         """Raft needs a checkpoint; begun at once unless one is being made."""
         if self._job is None:
             self._number = number
-            self._job = self._run_aside("checkpoint", self._make)
+            self._job = self._run_in_thread("checkpoint", self._make)
         else:
             self._waiting = number
 

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import key_of
@@ -49,7 +49,7 @@ class Buckets(Protocol):
         """The rows of a bucket, in order."""
 
 
-class Import:
+class EtcdImport:
     """Fills the empty `database` from `file`; `keep` is then called for the rest."""
 
     def __init__(self, file: Buckets, database: Database) -> None:
@@ -72,9 +72,9 @@ class Import:
         for row, kv in self._file.rows(b"key"):
             rows += self._rows_of(row, kv, leases)
             if len(rows) >= _BATCH_ROWS:
-                database.write_apart(rows)
+                database.write_in_subprocess(rows)
                 rows = []
-        database.write_apart(rows)
+        database.write_in_subprocess(rows)
         self._row_bytes += sum(len(row) + size_of(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
         scheduled, finished = self._read_compaction()
         self._revision = max(self._revision, scheduled)
@@ -83,7 +83,7 @@ class Import:
             if self._revision >= _REVISION_END:
                 raise ValueError(f"there is no revision {self._revision}")
             scheduled = self._revision
-            database.write_apart(self._skipped(mark(scheduled, 0)))
+            database.write_in_subprocess(self._skipped(mark(scheduled, 0)))
         pending = database.pending
         if scheduled >= 0:
             pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)
@@ -161,7 +161,7 @@ class Import:
             return {}
         rows = dict(auth_rows.from_backend(state, users, roles))
         try:
-            Users(rows.items())
+            AuthStore(rows.items())
         except (DecodeError, struct.error, ValueError) as error:
             raise Damaged(f"the users and roles cannot be read: {error}") from None
         return rows

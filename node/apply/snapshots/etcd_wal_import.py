@@ -13,12 +13,12 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.node.apply.machine.auth.etcd_guard import EtcdGuard
+from kvorum.node.apply.machine.auth.etcd_guard import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.offline import OfflineStore, execute
 from kvorum.node.backup.page import Damaged
 from kvorum.node.links.frames import ENTRY_HEADER, Process
-from kvorum.node.links.requests import Known, Op, pack_batch, pack_record, pack_user
+from kvorum.node.links.requests import AuthMethod, Op, pack_batch, pack_record, pack_user
 from kvorum.node.membership import Row
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
@@ -82,7 +82,7 @@ _VERSION: Final = re.compile(r"(\d{1,9})\.(\d{1,9})\.")
 _OLD_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
 
 
-class LogImport:
+class EtcdWalImport:
     """The store in `database`, whose cursor says which entry of the log it stands at."""
 
     def __init__(self, database: Database, version: str) -> None:
@@ -92,7 +92,7 @@ class LogImport:
         """
         offline = OfflineStore(database)
         self._store, self._users = offline.store, offline.users
-        self._guard = EtcdGuard(self._users, offline.lessor, offline.alarms)
+        self._guard = EtcdAuthorizer(self._users, offline.lessor, offline.alarms)
         self._follow(version or _UNDECIDED)
         self._machine = offline.machine(guard=self._guard, may_grow=self._guard.may_grow)
 
@@ -166,7 +166,7 @@ def _translate(logged: LoggedRequest) -> bytes:
     if name == "lease_grant":
         logged.lease_grant.TTL = max(logged.lease_grant.TTL, LEASE_TTL_MIN_S)
     asker = logged.header
-    user = pack_user(asker.username, asker.auth_revision, Known.CLAIM) if asker.username else b""
+    user = pack_user(asker.username, asker.auth_revision, AuthMethod.CLAIM) if asker.username else b""
     return pack_batch(Process.FRONT, 0, _NOBODY, 1, [pack_record(_OPS[name], request.SerializeToString(), user)])
 
 

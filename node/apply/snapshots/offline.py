@@ -7,9 +7,9 @@ from collections.abc import Callable
 from kvorum.node import membership
 from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.guard import Guard
-from kvorum.node.apply.machine.auth.users import Users
-from kvorum.node.apply.machine.state_machine import BrokenInvariant, Machine
+from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.machine.state_machine import BrokenInvariant, StateMachine
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
@@ -27,11 +27,13 @@ class OfflineStore:
         self.store = Store(database, self.lessor, HeaderFields(0, 0, 0))
         self.lessor.restore(*map(database.table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
         self.alarms = alarms.Alarms(database.table(alarms.TABLE))
-        self.users = Users(database.table(auth_rows.TABLE))
+        self.users = AuthStore(database.table(auth_rows.TABLE))
 
-    def machine(self, guard: Guard | None = None, may_grow: Callable[[TxnRequest], bool] = has_put) -> Machine:
+    def machine(
+        self, guard: Authorizer | None = None, may_grow: Callable[[TxnRequest], bool] = has_put
+    ) -> StateMachine:
         """A machine whose member id and incarnation match no request, so that it produces no responses."""
-        return Machine(
+        return StateMachine(
             member_id=0,
             incarnation=1,
             store=self.store,
@@ -45,7 +47,7 @@ class OfflineStore:
         )
 
 
-def execute(machine: Machine, entries: bytes) -> None:
+def execute(machine: StateMachine, entries: bytes) -> None:
     """Executes and commits entries, each an `ENTRY_HEADER` and its data. Raises Damaged."""
     machine.load(pack(Process.RAFT, Kind.ENTRIES, 0, entries))
     try:

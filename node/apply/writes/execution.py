@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from kvorum.node.apply.machine.state_machine import Machine
-from kvorum.node.apply.timing import Times
+from kvorum.node.apply.machine.state_machine import StateMachine
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Frame
 
 
 class Execution:
     """Of frames of entries, in the order in which they are added."""
 
-    def __init__(self, machine: Machine, times: Times, now: Callable[[], float]) -> None:
+    def __init__(self, machine: StateMachine, times: ApplyTimer, now: Callable[[], float]) -> None:
         self._machine = machine
         self._times = times
         self._now = now

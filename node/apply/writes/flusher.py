@@ -18,7 +18,7 @@ RETRY_S: Final = 5.0
 """A flush that failed is tried again after this."""
 
 
-class Flushes(Protocol):
+class Flushable(Protocol):
     """The database."""
 
     def flush(self) -> Cursor:
@@ -26,28 +26,28 @@ class Flushes(Protocol):
 
 
 class Flusher:
-    """Flushes a database when enough was written since it was flushed last. `run_aside` is `Host`'s.
+    """Flushes a database when enough was written since it was flushed last. `run_in_thread` is `Host`'s.
 
     `most_requests` may be less than `FLUSH_REQUESTS`: raft's snapshots come with a flush (--snapshot-count).
     """
 
     def __init__(
         self,
-        database: Flushes,
+        database: Flushable,
         logger: Logger,
-        run_aside: Callable[[str, Callable[[], None]], Job],
+        run_in_thread: Callable[[str, Callable[[], None]], Job],
         most_requests: int = FLUSH_REQUESTS,
     ) -> None:
         self._database = database
         self._most_requests = most_requests
         self._logger = logger
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._thread: Job | None = None
         self._flushed: Cursor | None = None
         self._error: Exception | None = None
         self._requests = 0
         self._bytes = 0
-        self._under_way = (0, 0)
+        self._in_flight = (0, 0)
         self._not_before = 0.0
 
     def wrote(self, requests: int, size_bytes: int) -> None:
@@ -73,15 +73,15 @@ class Flusher:
             if not is_database_error(error):
                 raise error
             self._logger.error("cannot flush the database, trying again", error=str(error))
-            self._requests += self._under_way[0]
-            self._bytes += self._under_way[1]
+            self._requests += self._in_flight[0]
+            self._bytes += self._in_flight[1]
             self._not_before = now + RETRY_S
-        self._under_way = (0, 0)
+        self._in_flight = (0, 0)
         due = self._requests >= min(self._most_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
         if due and has_room and now >= self._not_before:
-            self._under_way = (self._requests, self._bytes)
+            self._in_flight = (self._requests, self._bytes)
             self._requests = self._bytes = 0
-            self._thread = self._run_aside("flush", self._flush)
+            self._thread = self._run_in_thread("flush", self._flush)
         return None if flushed is None else flushed.index
 
     def close(self) -> None:

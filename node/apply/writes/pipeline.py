@@ -17,9 +17,9 @@ from math import inf
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
-from kvorum.node.apply.machine.state_machine import Machine, Replies
+from kvorum.node.apply.machine.state_machine import Replies, StateMachine
 from kvorum.node.apply.mvcc.errors import is_database_error
-from kvorum.node.apply.timing import Times
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.execution import Execution
 from kvorum.node.apply.writes.speculative import Speculation, entry_of, reports_on
 from kvorum.node.links.frames import ANSWERS, KEPT, Frame, Kind, Process
@@ -61,12 +61,12 @@ DISK_FULL: Final = State.DISK_FULL
 
 
 class WritePipeline:
-    """Takes raft's frames of entries, and is the only one to clear `Machine.replies`."""
+    """Takes raft's frames of entries, and is the only one to clear `StateMachine.replies`."""
 
     def __init__(
         self,
-        machine: Machine,
-        times: Times,
+        machine: StateMachine,
+        times: ApplyTimer,
         links: Streams,
         indexes: SharedIndexes,
         host: Host,

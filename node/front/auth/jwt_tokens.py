@@ -21,10 +21,10 @@ from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.config import AuthTokens
 from kvorum.node.front.auth.tokens import Found, answer_with
-from kvorum.node.front.dispatch.calls import Calls
-from kvorum.node.links.requests import MAX_NAME_BYTES, Known, pack_user
+from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, pack_user
 from kvorum.runtime.exit import StartFailed
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 
@@ -51,7 +51,7 @@ _KINDS: Final[dict[str, tuple[type[Any], type[Any]]]] = {
 _CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
 
 
-class Keys:
+class JwtKeys:
     """What tokens are signed with, None when this member can only check them, and what they are checked with."""
 
     def __init__(self, signing: PrivateKey | bytes | None, checking: PublicKey | bytes) -> None:
@@ -76,14 +76,14 @@ def check_keys(settings: AuthTokens, log: Logger) -> None:
             log.warn("the key of --auth-token is weak", reason=str(warning.message))
 
 
-def load_keys(settings: AuthTokens) -> Keys:
+def load_keys(settings: AuthTokens) -> JwtKeys:
     """Reads the files that --auth-token names. Raises StartFailed."""
     method = settings.sign_method
     if method.startswith("HS"):
         secret = _read(settings.private_key_file)
         if not secret:
             raise StartFailed("auth: missing key data")
-        return Keys(secret, secret)
+        return JwtKeys(secret, secret)
     signing: Any = None
     checking: Any = None
     private_kind, public_kind = _KINDS[method[:2]]
@@ -108,7 +108,7 @@ def load_keys(settings: AuthTokens) -> Keys:
     bits = _CURVE_BITS.get(method)
     if bits is not None and checking.curve.key_size != bits:
         raise StartFailed(f"auth: the keys of --auth-token are none for {method}")
-    return Keys(signing, checking)
+    return JwtKeys(signing, checking)
 
 
 def _read(path: str) -> bytes:
@@ -118,24 +118,24 @@ def _read(path: str) -> bytes:
         raise StartFailed(f"auth: invalid auth options: cannot read {path}: {error.strerror}") from None
 
 
-class SignedTokens:
+class JwtTokens:
     """See Tokens. `unix_s` tells the time that tokens end by."""
 
     def __init__(
         self,
         settings: AuthTokens,
-        keys: Keys,
-        calls: Calls,
+        keys: JwtKeys,
+        calls: PendingCalls,
         *,
         call_later: CallLater,
-        run_aside: RunAside,
+        run_in_thread: RunInThread,
         unix_s: Callable[[], float],
     ) -> None:
         self._settings = settings
         self._keys = keys
         self._calls = calls
         self._call_later = call_later
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._unix_s = unix_s
         self._known: dict[str, bytes] = {}
         self.epoch = 0
@@ -156,7 +156,7 @@ class SignedTokens:
                 raise ValueError("of another type")
             if len(name.encode()) > MAX_NAME_BYTES:
                 raise ValueError("the name of nobody")
-            who = pack_user(name, int(revision), Known.CLAIM)
+            who = pack_user(name, int(revision), AuthMethod.CLAIM)
         except Exception:  # anybody may have written it, and the library raises more than errors of its own
             done(errors.INVALID_AUTH_TOKEN)
             return
@@ -176,7 +176,7 @@ class SignedTokens:
             done(VERIFY_ONLY)
             return
         claims = {"username": name, "revision": revision, "exp": int(self._unix_s() + self._settings.ttl_s)}
-        self._run_aside(
+        self._run_in_thread(
             lambda: jwt.encode(claims, signing, self._settings.sign_method),
             lambda text: answer_with(text, self._calls, done),
         )

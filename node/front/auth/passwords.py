@@ -48,7 +48,7 @@ Done = Callable[[Any], None]
 
 
 class Worker(Protocol):
-    """Does the jobs; each answer goes to `Passwords.on_answer`."""
+    """Does the jobs; each answer goes to `PasswordQueue.on_answer`."""
 
     slots: int
     """How many jobs it takes at a time."""
@@ -68,7 +68,7 @@ class _Job:
         self.callers: dict[int, Done] = {}
 
 
-class Passwords:
+class PasswordQueue:
     """The jobs in line, first come, first served. Who asks the same as another who still waits shares its answer: after
     a failure hundreds of clients log in as one user."""
 
@@ -198,7 +198,7 @@ class PasswordProcess:
         self._remove_reader = remove_reader
         self._threads = len(os.sched_getaffinity(0))
         self.slots = 2 * self._threads
-        self.passwords: Passwords | None = None
+        self.passwords: PasswordQueue | None = None
         self._socket: socket.socket | None = None
         self._child: ChildProcess | None = None
 

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
@@ -51,7 +51,7 @@ class NoTokens:
 
     epoch = 0
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: PendingCalls) -> None:
         self._calls = calls
 
     def find(self, _text: str) -> None:
@@ -74,7 +74,7 @@ class MemberTokens:
     """
 
     def __init__(
-        self, calls: Calls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
+        self, calls: PendingCalls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
     ) -> None:
         """`choose` picks one of some letters, so that nobody can guess which."""
         self.epoch = 0
@@ -117,7 +117,7 @@ class MemberTokens:
         """See Tokens."""
         prefix = "".join([self._choose(LETTERS) for _ in range(PREFIX_LETTERS)])
         login = Login(name=name, hash=hashed, prefix=prefix)
-        self._calls.propose(Answer(done), 0, Op.AUTHENTICATE, login.SerializeToString())
+        self._calls.propose(CallbackSink(done), 0, Op.AUTHENTICATE, login.SerializeToString())
 
     def _ask(self, text: str, waiting: list[Found]) -> None:
         self._asked[text] = waiting
@@ -146,7 +146,7 @@ class MemberTokens:
             self._call_later(self._period_s, self._turn)
 
 
-class Answer:
+class CallbackSink:
     """The sink of one question of the front's own."""
 
     __slots__ = ("_done",)
@@ -163,7 +163,7 @@ class Answer:
         self._done(Status(code, text))
 
 
-def look_up(calls: Calls, op: Op, body: bytes, flags: int, done: Found) -> None:
+def look_up(calls: PendingCalls, op: Op, body: bytes, flags: int, done: Found) -> None:
     """A read that authenticates a client, retried when the leader changes.
 
     The Go client retries neither a login nor a write that fails with `leader changed`, and a failed login cancels the
@@ -176,10 +176,10 @@ def look_up(calls: Calls, op: Op, body: bytes, flags: int, done: Found) -> None:
         else:
             done(found)
 
-    calls.read(Answer(on_response), 0, op, body, flags)
+    calls.read(CallbackSink(on_response), 0, op, body, flags)
 
 
-def answer_with(token: str, calls: Calls, done: Callable[[bytes | Status], None]) -> None:
+def answer_with(token: str, calls: PendingCalls, done: Callable[[bytes | Status], None]) -> None:
     """An AuthenticateResponse with a token that apply did not make: the header is from the reply to AuthStatus."""
 
     def on_status(reply: bytes | Status) -> None:
@@ -189,4 +189,4 @@ def answer_with(token: str, calls: Calls, done: Callable[[bytes | Status], None]
             response = AuthenticateResponse(header=AuthStatusResponse.FromString(reply).header, token=token)
             done(response.SerializeToString())
 
-    calls.read(Answer(on_status), 0, Op.AUTH_STATUS, b"")
+    calls.read(CallbackSink(on_status), 0, Op.AUTH_STATUS, b"")

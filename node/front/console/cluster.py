@@ -36,7 +36,7 @@ ReportDone = Callable[[dict[str, Any] | str], None]
 """Gets a member's report, or why there is none."""
 
 
-class Others(Protocol):
+class MemberTransport(Protocol):
     """The way to the other members."""
 
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
@@ -73,7 +73,7 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
     }
 
 
-class Known:
+class LastReport:
     """What was heard of one member."""
 
     __slots__ = ("error", "report", "samples")
@@ -116,7 +116,7 @@ class ClusterView:
         member_id: int,
         list_members: Callable[[Callable[[Sequence[MemberMessage] | None], None]], None],
         own_report: Callable[[float, ReportDone], None],
-        others: Others,
+        others: MemberTransport,
         now: Callable[[], float],
         call_later: CallLater,
     ) -> None:
@@ -127,7 +127,7 @@ class ClusterView:
         self._now = now
         self._call_later = call_later
         self._members: list[MemberMessage] = []
-        self._known: dict[int, Known] = {}
+        self._known: dict[int, LastReport] = {}
         self._waiting: list[tuple[float, Callable[[bytes], None]]] = []
         self._soon: Timer | None = None  # while pages wait for members that are known
         self._is_asking = False
@@ -135,7 +135,8 @@ class ClusterView:
         self._asked_at = -FRESH_S
 
     def show(self, since: float, token: str, done: Callable[[bytes], None]) -> None:
-        """The cluster as JSON, with the samples after `since`. Whoever asks may see it; `token` as for `Others`."""
+        """The cluster as JSON, with the samples after `since`. Whoever asks may see it; `token` as for
+        `MemberTransport`."""
         if not self._is_asking and self._now() - self._asked_at < FRESH_S:
             done(self._page(since))
             return
@@ -149,7 +150,7 @@ class ClusterView:
     def _on_members(self, token: str, members: Sequence[MemberMessage] | None) -> None:
         if members is not None:  # else the store does not answer, and those of before are still the best guess
             self._members = sorted(members, key=lambda one: one.ID)
-        self._known = {one.ID: self._known.get(one.ID) or Known() for one in self._members}
+        self._known = {one.ID: self._known.get(one.ID) or LastReport() for one in self._members}
         if self._now() - self._asked_at > OLD_S:
             for known in self._known.values():
                 known.ask_anew()
@@ -167,7 +168,7 @@ class ClusterView:
                 self._on_report(known, "it has not started yet")
         self._answered()
 
-    def _on_report(self, known: Known, said: dict[str, Any] | str) -> None:
+    def _on_report(self, known: LastReport, said: dict[str, Any] | str) -> None:
         known.hear(said)
         self._answered()
 

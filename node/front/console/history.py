@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from kvorum.node.links.stats import SERIES, Figures, add
+from kvorum.node.links.stats import SERIES, MetricValues, add
 
 REQUESTS: Final = "etcd_server_request_duration_seconds"
 ROUND_TRIPS: Final = "etcd_network_peer_round_trip_time_seconds"
@@ -26,7 +26,7 @@ KEPT: Final = 180
 """Samples: half an hour."""
 
 
-class Counted(NamedTuple):
+class Counters(NamedTuple):
     """What only grows, as it stood at a sample."""
 
     requests: list[int]
@@ -41,11 +41,11 @@ class History:
 
     def __init__(self) -> None:
         self._samples: deque[dict[str, Any]] = deque(maxlen=KEPT)
-        self._before: tuple[float, Counted] | None = None
+        self._before: tuple[float, Counters] | None = None
 
-    def take(self, unix_s: float, figures: Iterable[Figures]) -> None:
+    def take(self, unix_s: float, figures: Iterable[MetricValues]) -> None:
         """One sample, of the figures that each process gave."""
-        total: Figures = {}
+        total: MetricValues = {}
         for given in figures:
             for name in (REQUESTS, "etcd_debugging_mvcc_events_total", *GAUGES.values()):
                 if name in given:
@@ -64,7 +64,7 @@ class History:
         return samples[bisect_right(samples, unix_s, key=lambda sample: sample["at"]) :]
 
 
-def round_trips_ms(figures: Figures) -> dict[str, float]:
+def round_trips_ms(figures: MetricValues) -> dict[str, float]:
     """The mean round trip to each other member, by its id in hexadecimal."""
     return {
         labels[0]: round(1000 * trips["sum"] / trips["count"], 2)
@@ -90,17 +90,17 @@ def percentile_ms(buckets: list[int], part: float) -> float | None:
     raise AssertionError("the last bucket holds all")
 
 
-def _counted(total: Mapping[str, Any]) -> Counted:
+def _counted(total: Mapping[str, Any]) -> Counters:
     buckets = [0] * (len(SERIES[REQUESTS].bounds) + 1)
     written = 0
     for (kind, _), durations in total.get(REQUESTS, ()):
         buckets = [one + other for one, other in zip(buckets, durations["buckets"], strict=True)]
         if kind not in ("Range", "ReadonlyTxn"):
             written += durations["count"]
-    return Counted(buckets, written, total.get("etcd_debugging_mvcc_events_total", 0))
+    return Counters(buckets, written, total.get("etcd_debugging_mvcc_events_total", 0))
 
 
-def _rates(before_s: float, before: Counted, now_s: float, now: Counted) -> dict[str, Any]:
+def _rates(before_s: float, before: Counters, now_s: float, now: Counters) -> dict[str, Any]:
     """None of them if a process began anew in between: its counts did, too."""
     buckets = [late - early for late, early in zip(now.requests, before.requests, strict=True)]
     passed_s = now_s - before_s

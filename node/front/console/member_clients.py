@@ -12,7 +12,7 @@ from typing import Final
 import orjson
 
 from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
-from kvorum.client.transport.upstream import Dialing, Upstream, encode
+from kvorum.client.transport.upstream import DialOptions, Upstream, encode
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ReportDone, said
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -27,12 +27,12 @@ QUIET: Final = Logger((), Level.FATAL, LogFormat.JSON)
 """Raft says already which members are away; pages that are open would repeat it."""
 
 
-class OtherMembers:
-    """See `Others`."""
+class MemberClients:
+    """See `MemberTransport`."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._dialing: Dialing | None = None
+        self._dialing: DialOptions | None = None
         self._upstreams: dict[tuple[str, ...], Upstream] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -64,13 +64,15 @@ class OtherMembers:
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
-    def _dial(self) -> Dialing:
+    def _dial(self) -> DialOptions:
         if self._dialing is None:
             own = self._config.client_tls
             files = (own.cert_file, own.key_file, own.trusted_ca_file) if own else ()
-            contexts = tls.Renewed(files, self._context, QUIET)  # the listener says already what became of the files
+            contexts = tls.Reloadable(files, self._context, QUIET)  # the listener says already what became of the files
             contexts.current()  # a page is told at once that they are of no use
-            self._dialing = Dialing(ClientLimits(message_bytes=MOST_BYTES), tls_by_scheme=tls.RenewedContext(contexts))
+            self._dialing = DialOptions(
+                ClientLimits(message_bytes=MOST_BYTES), tls_by_scheme=tls.ReloadingContext(contexts)
+            )
         return self._dialing
 
     def _context(self) -> ssl.SSLContext:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvorum.console.files import GUARDS, NO_STORE, ROOT, Served, send_file
+from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, send_file
 from kvorum.json.call import refuse
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
@@ -27,7 +27,7 @@ class Console:
         if request.path == f"{ROOT}/api/cluster":
             self._show_cluster(request)
         else:
-            send_file(request, Served.BY_MEMBER)
+            send_file(request, ServerKind.BY_MEMBER)
 
     def _show_cluster(self, request: Request) -> None:
         try:

@@ -97,9 +97,9 @@ class ConsoleService:
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
         """See Others."""
         if self._others is None:
-            from kvorum.node.front.console.member_clients import OtherMembers
+            from kvorum.node.front.console.member_clients import MemberClients
 
-            self._others = OtherMembers(self._config)
+            self._others = MemberClients(self._config)
         self._others.ask(urls, since, token, done)
 
     def forget(self, but: Sequence[Sequence[str]]) -> None:

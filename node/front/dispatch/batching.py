@@ -43,7 +43,7 @@ PERSISTENCE: Final = 64
 """A persistent pace skips so many times fewer batches: none after an occasional miss."""
 
 
-class Pace:
+class Batcher:
     """Of one kind of requests. `leave` sends what has gathered, and calls `left`. `give_way` lets another process have
     this one's core: the kernel often wakes the one that was sent something there, and it would wait for no reason."""
 
@@ -69,7 +69,7 @@ class Pace:
         self.wanted = least
         """It leaves at once when so many have gathered."""
         self._awaits = False  # others who were answered, too
-        self._is_under_way = False
+        self._is_in_progress = False
         self._left_at = 0.0
         self._took_s = 0.0  # the last batch, until it was answered
         self._gather_until = 0.0
@@ -88,7 +88,7 @@ class Pace:
         """The first one has gathered; with `is_lone` nothing else is under way, of whatever kind, or came with it."""
         self.is_set = True
         self._waits_since = now
-        if self._is_under_way and now < self._left_at + HELD_S:
+        if self._is_in_progress and now < self._left_at + HELD_S:
             self._timer = self._call_later(self._left_at + HELD_S - now, self._leave)
         elif self._awaits and now < self._gather_until:
             self._timer = self._call_later(self._gather_until - now, self._give_up)
@@ -109,7 +109,7 @@ class Pace:
         if self._least:
             self.wanted = max(self._least, waiting // 2)
         self.is_set = False
-        self._is_under_way = self.holds
+        self._is_in_progress = self.holds
         self._left_at = now
         if self._timer is not None:
             self._timer.cancel()
@@ -117,7 +117,7 @@ class Pace:
 
     def answered(self, now: float, count: int, gathered: int) -> None:
         """The last batch was answered, of `count` requests; so many have gathered meanwhile."""
-        self._is_under_way = False
+        self._is_in_progress = False
         self._took_s = now - self._left_at
         self._waits_since = now
         if 1 < count + gathered <= MOST_AWAITED and self._skip == 0 and self.holds:

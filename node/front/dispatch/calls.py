@@ -15,10 +15,10 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.batching import LEAST_PROPOSALS, LEAST_READS, Pace
+from kvorum.node.front.dispatch.batching import LEAST_PROPOSALS, LEAST_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
-from kvorum.node.front.dispatch.lease_forwarding import LeaderReads
-from kvorum.node.front.dispatch.slow_log import METHODS, SlowCalls, stats_of
+from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
+from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, stats_of
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import (
     AUTHENTICATED,
@@ -36,20 +36,20 @@ from kvorum.node.links.requests import (
     URGENT,
     USER,
     USERS_SEQUENCE,
-    Known,
+    AuthMethod,
     Op,
     pack_batch,
     pack_read,
     pack_record,
 )
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms
-from kvorum.node.slow_log import LINES_PER_S, SlowLines
+from kvorum.node.slow_log import LINES_PER_S, SlowLog
 from kvorum.timers import CallLater, CallSoon
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
-from kvorum.wire.routes import Arrival
+from kvorum.wire.routes import RequestContext
 
 PUT: Final = Op.PUT
-REFUSED: Final = int(Known.REFUSED)
+REFUSED: Final = int(AuthMethod.REFUSED)
 
 MAX_PROPOSALS: Final = 20_000
 MAX_PROPOSAL_BYTES: Final = 64 << 20
@@ -92,12 +92,12 @@ class PartSink(Sink, Protocol):
 Send = Callable[[int, int, bytes], None]
 
 
-def never_slow() -> SlowCalls:
+def never_slow() -> SlowCallLog:
     """For a front that has no log."""
-    return SlowCalls(SlowLines(lambda _message, **_fields: None, inf))
+    return SlowCallLog(SlowLog(lambda _message, **_fields: None, inf))
 
 
-class Calls:
+class PendingCalls:
     """Requests on their way, by sequence.
 
     `send(process, kind, payload)` hands a batch to a link; `call_soon` and `call_later` are the loop's.
@@ -117,8 +117,8 @@ class Calls:
         now: Callable[[], float],
         timeout_s: float,
         late: Callable[[float], Status] = lambda _sent_at: errors.TIMEOUT,
-        slow_calls: SlowCalls | None = None,
-        arrival: Arrival | None = None,
+        slow_calls: SlowCallLog | None = None,
+        arrival: RequestContext | None = None,
         flush: Callable[[], None] = lambda: None,
         give_way: Callable[[], None] = lambda: None,
         is_cpu_short: Callable[[], bool] = lambda: False,
@@ -134,7 +134,7 @@ class Calls:
         self.with_users = False
         """Whether users are on, so that it matters who calls. Apply tells it before it answers what changed it."""
         self._users_told = False
-        self.leader_reads = LeaderReads(
+        self.leader_reads = LeaseForwarder(
             self,
             member_id=member,
             header=FORWARD.pack(member, incarnation, origin),
@@ -144,10 +144,10 @@ class Calls:
             timeout_s=timeout_s,
         )
         self._flush = flush
-        self._arrival = arrival if arrival is not None else Arrival()
-        self._proposals_pace = Pace(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
+        self._arrival = arrival if arrival is not None else RequestContext()
+        self._proposals_pace = Batcher(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
         self._has_peers = False
-        self._reads_pace = Pace(
+        self._reads_pace = Batcher(
             self._send_reads, call_soon, call_later, give_way, LEAST_READS, lambda: self._has_peers and is_cpu_short()
         )
         self._proposals_at = self._reads_at = 0.0  # when the first of those came that have gathered

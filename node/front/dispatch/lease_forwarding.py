@@ -17,7 +17,7 @@ from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, Op, pack_read
 
 if TYPE_CHECKING:
-    from kvorum.node.front.dispatch.calls import Calls, Sink
+    from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
 MAX_ASKS: Final = 20_000
 """Questions under way; beyond it one is refused at once."""
@@ -43,15 +43,15 @@ class _Ask:
         self.sent_at = 0.0
 
 
-class LeaderReads:
-    """The questions of a front, by number; a sink of `Calls` for their answers, with the number for a token.
+class LeaseForwarder:
+    """The questions of a front, by number; a sink of `PendingCalls` for their answers, with the number for a token.
 
     `header` is the front's own FORWARD header; `now` and `timeout_s` are the calls'.
     """
 
     def __init__(
         self,
-        calls: Calls,
+        calls: PendingCalls,
         *,
         member_id: int,
         header: bytes,

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.node.links.request_text import message_text, range_count, request_text, second_field
 from kvorum.node.links.requests import Op
-from kvorum.node.slow_log import SlowLines, duration_text
+from kvorum.node.slow_log import SlowLog, duration_text
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 STATUS: Final = "/etcdserverpb.Maintenance/Status"
@@ -65,10 +65,10 @@ class Stats(NamedTuple):
     content: str = ""
 
 
-class SlowCalls:
+class SlowCallLog:
     """Is told how long calls took, and writes a line for those above the limit of `lines`."""
 
-    def __init__(self, lines: SlowLines) -> None:
+    def __init__(self, lines: SlowLog) -> None:
         self._lines = lines
         self.limit_s = lines.limit_s
 

@@ -20,7 +20,7 @@ from prometheus_client.utils import floatToGoString
 
 from kvorum.errors import CODE_NAMES
 from kvorum.node.front.http.metrics import process_name
-from kvorum.node.links.stats import SERIES, Figures, Series, SeriesType, add
+from kvorum.node.links.stats import SERIES, MetricValues, Series, SeriesType, add
 from kvorum.telemetry.prometheus import page_of
 
 BARE_COUNTERS: Final = tuple(
@@ -35,7 +35,7 @@ _BARE_HEAD: Final = re.compile(f"^(# (?:HELP|TYPE) (?:{'|'.join(BARE_COUNTERS)})
 class MemberCollector(Collector):
     """One family per series that has a figure; a series without one is left out: a zero would look like a reset."""
 
-    def __init__(self, figures: Figures) -> None:
+    def __init__(self, figures: MetricValues) -> None:
         assert figures.keys() <= SERIES.keys(), f"figures without a series: {figures.keys() - SERIES.keys()}"
         self._figures = figures
 
@@ -46,12 +46,12 @@ class MemberCollector(Collector):
                 yield _family(series, self._figures[name])
 
 
-def render(by_process: Mapping[int, Figures], asked: Iterable[int], member: Figures) -> bytes:
+def render(by_process: Mapping[int, MetricValues], asked: Iterable[int], member: MetricValues) -> bytes:
     """The page in the text format 0.0.4.
 
     `by_process` has what was gathered; of `asked` those that are missing did not answer in time.
     """
-    figures: Figures = {
+    figures: MetricValues = {
         **member,
         "kvorum_process_up": [[[process_name(process)], int(process in by_process)] for process in asked],
     }

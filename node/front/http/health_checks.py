@@ -54,7 +54,7 @@ READYZ: Final = (Check.DATA_CORRUPTION, Check.SERIALIZABLE_READ, Check.LINEARIZA
 TIMED_OUT: Final = errors.TIMEOUT.message
 
 
-class Once:
+class FirstOutcome:
     """Passes on the first outcome it is told, or a time-out; whatever comes later is dropped."""
 
     __slots__ = ("_done", "_timed_out", "_timer")
@@ -86,7 +86,7 @@ class HealthChecks:
 
     def health(self, *, excluded_alarms: Collection[str], serializable: bool, done: Done) -> None:
         """/health: the reason why the member is not well, or None (HT2, HT3)."""
-        once = Once(self._call_later, self._limit_s, done, f"RANGE ERROR:{TIMED_OUT}")
+        once = FirstOutcome(self._call_later, self._limit_s, done, f"RANGE ERROR:{TIMED_OUT}")
 
         def on_range(error: Outcome) -> None:
             once(None if error is None else f"RANGE ERROR:{error}")
@@ -130,7 +130,7 @@ class HealthChecks:
             return end
 
         for check in wanted:
-            self._start(check, Once(self._call_later, self._limit_s, ender(check)))
+            self._start(check, FirstOutcome(self._call_later, self._limit_s, ender(check)))
 
     def _start(self, check: Check, done: Done) -> None:
         match check:

@@ -10,7 +10,7 @@ from kvorum.node.front.http.health_checks import Done
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import OWN, Op
-from kvorum.node.links.state import StateAsks, States, storage_errors
+from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -31,10 +31,10 @@ class ProbeSink:
         self._done(text)
 
 
-class MemberPages:
-    """`MemberView` and `Probes` of the pages, over this front's calls and asks."""
+class LocalMemberView:
+    """`MemberView` and `HealthProber` of the pages, over this front's calls and asks."""
 
-    def __init__(self, child: ChildContext, member: Member, states: StateAsks) -> None:
+    def __init__(self, child: ChildContext, member: Member, states: StateQueries) -> None:
         self.member_id = child.member_id
         self._child = child
         self._member = member

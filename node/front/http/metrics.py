@@ -9,7 +9,7 @@ from kvorum import __version__
 from kvorum.errors import CODE_NAMES
 from kvorum.json.routes import METHODS
 from kvorum.node.links.frames import Process
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 
 GRPC_TYPES: Final = {(False, False): "unary", (False, True): "server_stream", (True, True): "bidi_stream"}
 """The label grpc_type, by which side streams: (client, server)."""
@@ -39,7 +39,7 @@ class RouteCounts(Protocol):
         """Other ends by gRPC code."""
 
 
-def grpc_figures(routes: Mapping[str, RouteCounts]) -> Figures:
+def grpc_metrics(routes: Mapping[str, RouteCounts]) -> MetricValues:
     """The grpc_server_* figures of a front, from its server's counts by path. Of the ends of calls those that happened:
     the page has all, and who asks for figures more often than that has no use for a thousand zeros."""
     started, handled, received, sent = [], [], [], []
@@ -75,17 +75,17 @@ def grpc_type(path: str) -> str:
     return "server_stream" if path == "/grpc.health.v1.Health/Watch" else "unary"
 
 
-def client_request_figures(counts: Mapping[tuple[str, str], int]) -> Figures:
+def client_request_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:
     """etcd_server_client_requests_total, from (client API version, kind of call) -> calls."""
     return {"etcd_server_client_requests_total": [[list(labels), count] for labels, count in counts.items()]}
 
 
-def stream_failure_figures(counts: Mapping[tuple[str, str], int]) -> Figures:
+def stream_failure_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:
     """etcd_network_server_stream_failures_total, from (service, way) -> streams."""
     return {"etcd_network_server_stream_failures_total": [[list(labels), count] for labels, count in counts.items()]}
 
 
-def member_figures(*, member_id: int, api_version: str, cluster_version: str | None) -> Figures:
+def member_figures(*, member_id: int, api_version: str, cluster_version: str | None) -> MetricValues:
     """The figures that are one for the whole member; `cluster_version` is MAJOR.MINOR, or None when not yet known."""
     return {
         "etcd_server_id": [[[f"{member_id:x}"], 1]],

@@ -9,15 +9,15 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvorum.node.links.stats import Figures
-from kvorum.telemetry.prometheus import ReadableProcess
+from kvorum.node.links.stats import MetricValues
+from kvorum.telemetry.prometheus import TolerantProcessCollector
 
 SUMMED: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes")
 READ: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})
 """What is read of each process."""
 
 
-def figures_of(pids: Iterable[int], proc: str = "/proc") -> Figures:
+def figures_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
     """The figures of all processes of a member; of those that are gone there are none.
 
     CPU and memory add up. File descriptors do not, since each process has a limit of its own: they are those of the
@@ -39,6 +39,6 @@ def figures_of(pids: Iterable[int], proc: str = "/proc") -> Figures:
 
 def _read(pid: int, proc: str) -> dict[str, float]:
     """The series of one process; empty when it is gone, also when that happens between two of its files."""
-    families = ReadableProcess(pid=partial(int, pid), proc=proc, registry=None).collect()
+    families = TolerantProcessCollector(pid=partial(int, pid), proc=proc, registry=None).collect()
     figures = {sample.name: sample.value for family in families for sample in family.samples}
     return figures if figures.keys() >= READ else {}

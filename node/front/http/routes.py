@@ -20,8 +20,8 @@ from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChe
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.scrapes import Scrapes
 from kvorum.node.links.frames import Process
-from kvorum.node.links.stats import Figures
-from kvorum.runtime.side_thread import RunAside
+from kvorum.node.links.stats import MetricValues
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import JSON, TEXT, Exchange, Request
 
 GATEWAY_ROOT: Final = PREFIX.rstrip("/")
@@ -30,14 +30,14 @@ GATEWAY_ROOT: Final = PREFIX.rstrip("/")
 HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
-class Pages:
+class HttpRoutes:
     """The pages, whatever listener they are asked on, and what they count."""
 
-    def __init__(self, member: MemberView, checks: HealthChecks, run_aside: RunAside) -> None:
+    def __init__(self, member: MemberView, checks: HealthChecks, run_in_thread: RunInThread) -> None:
         self._member = member
         self._checks = checks
-        self._run_aside = run_aside
-        self._scrapes = Scrapes(member, self._last_checks, run_aside)
+        self._run_in_thread = run_in_thread
+        self._scrapes = Scrapes(member, self._last_checks, run_in_thread)
         self.health_success = 0
         self.health_failures = 0
         self._counts: dict[tuple[str, str, str], int] = {}  # (name, status, type)
@@ -54,7 +54,7 @@ class Pages:
             self._health_pages[f"/readyz/{check}"] = self._single("readyz", check)
         self._pages = {**self._health_pages, "/version": self._version, "/debug/vars": self._vars}
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """The counts of this front's pages, for the metrics."""
         return {
             "etcd_server_health_success": self.health_success,
@@ -62,7 +62,7 @@ class Pages:
             "etcd_server_healthchecks_total": [[list(labels), count] for labels, count in self._counts.items()],
         }
 
-    def _last_checks(self) -> Figures:
+    def _last_checks(self) -> MetricValues:
         return {"etcd_server_healthcheck": [[list(labels), passed] for labels, passed in self._last.items()]}
 
     def serve(self, request: Request, *, metrics_listener: bool = False) -> None:
@@ -144,7 +144,7 @@ class Pages:
 
                 return debug_vars(member.member_id, member.command_line(), figures_of(member.pids()), states)
 
-            self._run_aside(work, done)
+            self._run_in_thread(work, done)
 
         def done(page: bytes) -> None:
             request.respond(200, ((b"Content-Type", b"application/json; charset=utf-8"),), page)
@@ -152,7 +152,7 @@ class Pages:
         member.gather(on_states)
 
 
-def debug_vars(member_id: int, command_line: Sequence[str], figures: Figures, states: States) -> bytes:
+def debug_vars(member_id: int, command_line: Sequence[str], figures: MetricValues, states: States) -> bytes:
     """The page /debug/vars; `figures` are those of `process_figures`."""
     values = {
         "cmdline": list(command_line),
@@ -189,7 +189,7 @@ class ClientHttp:
     console, which calls it."""
 
     def __init__(
-        self, access: Access, pages: Pages, gateway: JsonGateway | None, console: Console | None = None
+        self, access: Access, pages: HttpRoutes, gateway: JsonGateway | None, console: Console | None = None
     ) -> None:
         self._access = access
         self._pages = pages
@@ -215,7 +215,7 @@ class ClientHttp:
 class MetricsHttp:
     """HTTP/1.1 on a listener of --listen-metrics-urls: no access rules, no gateway (HT23)."""
 
-    def __init__(self, pages: Pages) -> None:
+    def __init__(self, pages: HttpRoutes) -> None:
         self._pages = pages
 
     def handle(self, exchange: Exchange) -> None:

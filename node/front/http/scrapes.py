@@ -10,8 +10,8 @@ from typing import Final
 from kvorum import API_VERSION
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.metrics import member_figures
-from kvorum.node.links.stats import Figures
-from kvorum.runtime.side_thread import RunAside
+from kvorum.node.links.stats import MetricValues
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import Request
 
 CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf-8")
@@ -28,11 +28,11 @@ class Scrapes:
     request, and a hundred scrapers cost what two do.
     """
 
-    def __init__(self, member: MemberView, own_figures: Callable[[], Figures], run_aside: RunAside) -> None:
+    def __init__(self, member: MemberView, own_figures: Callable[[], MetricValues], run_in_thread: RunInThread) -> None:
         """`own_figures` gives what only this process knows and does not add up over processes."""
         self._member = member
         self._own_figures = own_figures
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._waiting: list[Request] = []
         self._busy = False
 
@@ -69,7 +69,7 @@ class Scrapes:
             page = render(by_process, member.processes(), {**figures, **figures_of(member.pids())})
             return page, gzip.compress(page, GZIP_LEVEL, mtime=0) if any(zipped) else b""
 
-        self._run_aside(work, lambda pages: self._answer(requests, zipped, *pages))
+        self._run_in_thread(work, lambda pages: self._answer(requests, zipped, *pages))
 
     def _answer(self, requests: list[Request], zipped: list[bool], plain: bytes, packed: bytes) -> None:
         for request, wants_packed in zip(requests, zipped, strict=True):

@@ -14,9 +14,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import Status, unmarshal_error
-from kvorum.node.front.auth.passwords import Passwords, cost_of
+from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, look_up
-from kvorum.node.front.dispatch.calls import Calls, Sink
+from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed, too_large
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
@@ -68,8 +68,8 @@ def _cost_of(text: str) -> int:
         return 0
 
 
-class Hashes(Protocol):
-    """Where passwords are hashed (`Passwords`)."""
+class PasswordHasher(Protocol):
+    """Where passwords are hashed (`PasswordQueue`)."""
 
     max_cost: int
     """Of the hashes that they are compared with."""
@@ -78,7 +78,7 @@ class Hashes(Protocol):
         """Gives `done` the hash as text."""
 
 
-def unary(member: Member, passwords: Hashes) -> dict[str, GuardedHandler]:
+def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler]:
     """The unary methods of etcdserverpb.Auth by path."""
     calls = member.calls
 
@@ -159,10 +159,10 @@ def unary(member: Member, passwords: Hashes) -> dict[str, GuardedHandler]:
     return {f"/etcdserverpb.Auth/{name}": guarded(member, handler) for name, handler in methods.items()}
 
 
-class Logins:
+class Authenticator:
     """Logs users in. An unknown user takes as long as a wrong password."""
 
-    def __init__(self, calls: Calls, tokens: Tokens, passwords: Passwords) -> None:
+    def __init__(self, calls: PendingCalls, tokens: Tokens, passwords: PasswordQueue) -> None:
         self.calls = calls
         self.tokens = tokens
         self.passwords = passwords
@@ -182,7 +182,9 @@ class Logins:
 class Login:
     """One login under way."""
 
-    def __init__(self, logins: Logins, request: AuthenticateRequest, done: Callable[[bytes | Status], None]) -> None:
+    def __init__(
+        self, logins: Authenticator, request: AuthenticateRequest, done: Callable[[bytes | Status], None]
+    ) -> None:
         self._logins = logins
         self._request = request
         self._done = done

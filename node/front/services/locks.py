@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum import errors, methods
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.protocol import NextEvent, Recipe, Tell
+from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import AnyHead, Caller, GuardedHandler, Handler, Member, admitted, guarded, identify
@@ -72,22 +72,22 @@ class RecipeCaller(Protocol):
     """Whoever began a recipe."""
 
     def tell(self, message: bytes, /) -> bool:
-        """One reply. False: the recipe goes on when `Run.go_on` is called."""
+        """One reply. False: the recipe goes on when `RecipeRun.go_on` is called."""
 
     def ended(self, status: Status | None, /) -> None:
         """The recipe has ended, perhaps with an error."""
 
 
-class Run:
+class RecipeRun:
     """A recipe under way, which wants one thing at a time. It is the sink of the requests that the recipe makes."""
 
-    def __init__(self, locks: Locks, caller: Caller, recipe: Recipe, listener: RecipeCaller) -> None:
+    def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeCaller) -> None:
         self._locks = locks
         self._caller = caller
         self._recipe = recipe
         self._listener = listener
         self._reply: type[Message] = TxnResponse
-        self._wait: Wait | None = None
+        self._wait: EventWait | None = None
         self._held = False
         self._given_up = False
 
@@ -136,7 +136,7 @@ class Run:
         recipe = self._recipe
         try:
             want = recipe.send(answer) if error is None else recipe.throw(error)
-            while isinstance(want, Tell):
+            while isinstance(want, Notify):
                 if self._given_up:
                     want = recipe.throw(ApiError(errors.CANCELED))
                 elif self._listener.tell(want.reply.SerializeToString()):
@@ -164,17 +164,17 @@ class Run:
         elif self._given_up:
             self._next(None, ApiError(errors.CANCELED))
         else:
-            self._wait = Wait(self)
+            self._wait = EventWait(self)
             self._wait.begin(self._locks.watches, self._caller, want)
 
 
-class Wait:
+class EventWait:
     """The stream of a recipe's watches, which takes one event. See ReplyStream."""
 
     writable = True
 
-    def __init__(self, run: Run) -> None:
-        self._run: Run | None = run
+    def __init__(self, run: RecipeRun) -> None:
+        self._run: RecipeRun | None = run
         self._stream: WatchStream | None = None
 
     def begin(self, watches: WatchService, caller: Caller, want: NextEvent) -> None:
@@ -220,7 +220,7 @@ class Wait:
         """There is nothing more to read."""
 
 
-class Answer:
+class UnaryResponder:
     """The listener of a unary call."""
 
     __slots__ = ("_sink", "_token")
@@ -243,12 +243,12 @@ class Answer:
 class Observation:
     """One Observe call; the wire's handler for it."""
 
-    def __init__(self, locks: Locks, stream: ReplyStream, caller: Caller) -> None:
+    def __init__(self, locks: LockService, stream: ReplyStream, caller: Caller) -> None:
         self._locks = locks
         self._stream = stream
         self._caller = caller
         self._asked = False
-        self._run: Run | None = None
+        self._run: RecipeRun | None = None
         self._over = False
         locks.member.streams[self] = None
 
@@ -266,7 +266,7 @@ class Observation:
 
     def _begin(self, user: bytes, name: bytes) -> None:
         if not self._over:
-            self._run = Run(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
+            self._run = RecipeRun(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
             self._run.begin()
 
     def on_half_close(self) -> None:
@@ -307,7 +307,7 @@ class Observation:
             run.give_up(status)
 
 
-class Locks:
+class LockService:
     """Both services. `random_id` draws 63 random bits for a lease's id."""
 
     def __init__(self, member: Member, watches: WatchService, random_id: Callable[[], int]) -> None:
@@ -326,7 +326,7 @@ class Locks:
             except DecodeError as error:
                 sink.fail(token, *unmarshal_error(error))
                 return
-            run = Run(self, caller, recipe(request), Answer(sink, token))
+            run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
             sink.when_gone(token, run.give_up)
             run.begin()
 

@@ -16,11 +16,10 @@ from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.dispatch.slow_log import STATUS
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
-from kvorum.node.front.services import maintenance
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import LINEARIZABLE, Op
-from kvorum.node.links.state import StateAsks, States, storage_errors
+from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     DefragmentRequest,
@@ -36,7 +35,7 @@ UNKNOWN_ALARM_ACTION = Status(errors.Code.INVALID_ARGUMENT, "etcdserver: unknown
 """The reference has no answer to this (its member dies of it), so the text is ours."""
 
 
-def unary(member: Member, states: StateAsks) -> dict[str, GuardedHandler]:
+def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
     """The unary methods by path; those not named here are unknown to the wire."""
     calls = member.calls
 
@@ -93,7 +92,7 @@ def unary(member: Member, states: StateAsks) -> dict[str, GuardedHandler]:
         "HashKV": read(HashKVRequest, Op.HASH_KV),
         "Defragment": read(DefragmentRequest, Op.DEFRAGMENT),
         "MoveLeader": move_leader,
-        "Downgrade": maintenance.handler(member),
+        "Downgrade": handler(member),
     }
     guards = {name: guarded(member, handler) for name, handler in methods.items()}
     guards["Status"] = guarded(member, status, learner_serves=lambda _message: True)

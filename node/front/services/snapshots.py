@@ -21,7 +21,7 @@ from kvorum.node.front.member import AnyHead, Caller, Member, admit, identified,
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 
 MAX_SNAPSHOTS: Final = 16
 """Under way at the same time; each may keep a copy of the store on the disk for as long as its client likes."""
@@ -44,13 +44,13 @@ class Snapshots:
         self,
         member: Member,
         ask: Callable[[bytes], None],
-        run_aside: RunAside,
+        run_in_thread: RunInThread,
         free: Callable[[int], None] = free_apart,
     ) -> None:
         self.member = member
-        self.run_aside = run_aside
+        self.run_in_thread = run_in_thread
         self.free = free
-        self.under_way = 0
+        self.in_flight = 0
         self._ask = ask
         self._asked = 0
         self._waiting: dict[int, SnapshotCall] = {}
@@ -69,7 +69,7 @@ class Snapshots:
 
     def ask(self, call: SnapshotCall) -> None:
         """The call's `begin` or `fail` will be called, also when it has ended by then."""
-        self.under_way += 1
+        self.in_flight += 1
         self._asked += 1
         self._waiting[self._asked] = call
         self._ask(BACKUP_ASK.pack(self._asked))
@@ -116,7 +116,7 @@ class SnapshotCall:
     def _ask(self) -> None:
         if self._ended:
             return
-        if self._service.under_way >= MAX_SNAPSHOTS:
+        if self._service.in_flight >= MAX_SNAPSHOTS:
             self._end(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._service.ask(self)
@@ -152,13 +152,13 @@ class SnapshotCall:
 
     def fail(self, text: str) -> None:
         """No file could be made."""
-        self._service.under_way -= 1
+        self._service.in_flight -= 1
         self._end(Code.UNKNOWN, text)
 
     def _go_on(self) -> None:
         if self._file is not None and not self._reading and not self._ended and self._stream.writable:
             self._reading = True
-            self._service.run_aside(partial(_read, self._file, self._at, self._size), self._on_read)
+            self._service.run_in_thread(partial(_read, self._file, self._at, self._size), self._on_read)
 
     def _on_read(self, messages: list[bytes] | OSError) -> None:
         self._reading = False
@@ -192,7 +192,7 @@ class SnapshotCall:
         if self._file is not None:
             self._service.free(self._file)
             self._file = None
-            self._service.under_way -= 1
+            self._service.in_flight -= 1
 
 
 def _read(file: int, at: int, size: int) -> list[bytes] | OSError:

@@ -51,7 +51,7 @@ FAULTS: Final = frozenset(
 )
 """Codes by which a call failed at the server. Of others the caller is the cause, and the span shows no error."""
 
-SAY_AGAIN_S: Final = 60.0
+LOG_AGAIN_S: Final = 60.0
 """Between two lines about a collector that takes nothing."""
 
 StreamOpener = Callable[[Any, Any], Any]
@@ -69,12 +69,12 @@ class _Complaints(logging.Handler):
     def __init__(self, log: Logger) -> None:
         super().__init__(logging.WARNING)
         self._log = log
-        self._said_s = -SAY_AGAIN_S
+        self._said_s = -LOG_AGAIN_S
 
     def emit(self, record: logging.LogRecord) -> None:
         """See Handler. One line stands for all: each batch that cannot be sent has several."""
         now_s = time.monotonic()
-        if now_s - self._said_s >= SAY_AGAIN_S:
+        if now_s - self._said_s >= LOG_AGAIN_S:
             self._said_s = now_s
             self._log.warn("traces cannot be sent", error=record.getMessage())
 

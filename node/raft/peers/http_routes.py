@@ -24,7 +24,7 @@ AskHash = Callable[[int, Callable[[PeerHash | Status], None]], None]
 """Asks for this member's hash at a revision (0: the current one), and is called back once."""
 
 
-class PeerPages:
+class PeerRoutes:
     """Serves /version and /members, and with `ask_hash` /members/hashkv; anything else is not found."""
 
     def __init__(

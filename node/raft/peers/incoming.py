@@ -14,7 +14,7 @@ from kvorum.node.raft.peers.codec import decode
 from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused, urls_of
 from kvorum.node.raft.peers.peer import CLOCK, ENTRIES, FORWARD, MESSAGES, PROBE
 from kvorum.telemetry.log import Level
-from kvorum.wire.connection import ConnectionFault
+from kvorum.wire.connection import ProtocolViolation
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.head import Head
 from kvorum.wire.limits import MIB, ServerLimits
@@ -188,13 +188,13 @@ class Receiver:
         self._incoming.forget(self)
         self.stream.end(code, text)
 
-    def _garbage(self, text: str) -> ConnectionFault:
+    def _garbage(self, text: str) -> ProtocolViolation:
         """The connection's end: whoever sends this is no member that this one understands."""
         self._counts.failures += 1
         receivers = self._incoming.receivers
         peer = self.stream.connection.peer
         receivers.say(Level.WARN, self.sender, "a member sent what is no message", address=peer, error=text)
-        return ConnectionFault(ErrorCode.PROTOCOL_ERROR, text)
+        return ProtocolViolation(ErrorCode.PROTOCOL_ERROR, text)
 
 
 class MessagesReceiver(Receiver):

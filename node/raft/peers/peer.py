@@ -66,7 +66,7 @@ ATTEMPT_TIMEOUT_S: Final = 4.0
 _BULK_TYPES: Final = frozenset((MessageType.APP, MessageType.PROP))
 
 
-class Surroundings(Protocol):
+class PeerContext(Protocol):
     """What a peer needs of the transport."""
 
     identity: PeerIdentity
@@ -128,7 +128,7 @@ class _Call:
 class Peer:
     """The sending side to one other member."""
 
-    def __init__(self, member: int, urls: Sequence[str], around: Surroundings) -> None:
+    def __init__(self, member: int, urls: Sequence[str], around: PeerContext) -> None:
         self.member = member
         self.urls = tuple(urls)
         self.state = PeerState.WAITING

@@ -18,11 +18,11 @@ from typing import Final, cast
 
 from kvorum.net.listeners import listen_failed, unmapped
 from kvorum.node.config import PeerTls
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
-from kvorum.node.raft.peers.http_routes import AskHash, PeerPages
+from kvorum.node.raft.peers.http_routes import AskHash, PeerRoutes
 from kvorum.node.raft.peers.identity import URLS, PeerIdentity, urls_text
 from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, Incoming
 from kvorum.node.raft.peers.peer import Peer, PeerState
@@ -35,14 +35,14 @@ from kvorum.wire.client import Channel
 from kvorum.wire.routes import StreamOpen
 from kvorum.wire.server import AcceptedProtocol, Server, peer_name
 from kvorum.wire.tls.guard import Certificate
-from kvorum.wire.tls.listener import Refusals, TlsListener
+from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 PROBE_INTERVAL_S: Final = 1.0
 
 CLOCK_DRIFT_S: Final = 1.0
 """How far apart the clocks of two members may be before it is said: leases and certificates live by them."""
 
-SAY_AGAIN_S: Final = 30.0
+LOG_AGAIN_S: Final = 30.0
 """The same line about the same member is not written again so soon."""
 
 SAID_MAX: Final = 1000
@@ -67,7 +67,7 @@ class PeerTransport:
         ask_hash: AskHash | None = None,
         routes: Mapping[str, StreamOpen] | None = None,
         send_snapshot: SendSnapshot | None = None,
-        figures: Sequence[Callable[[], Figures]] = (),
+        figures: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
     ) -> None:
         """`listeners` are bound sockets, which are this object's from now on. `members`, `cluster_version`,
@@ -80,7 +80,7 @@ class PeerTransport:
         self._listeners = list(listeners)
         self._tls = tls
         self._outgoing_tls = connecting(tls, logger) if tls is not None else None
-        self.refusals = Refusals(logger, "rejected connection on peer endpoint", time.monotonic)
+        self.refusals = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
         self._logger = logger
         self._send_snapshot = send_snapshot
         self._further_figures = tuple(figures)
@@ -88,7 +88,7 @@ class PeerTransport:
         self._guests: set[int] = set()  # of these: not known as members (yet), but they have streams open here
         self._members = members
         self._incoming = Incoming(self)
-        self._pages = PeerPages(identity.cluster_id, members, cluster_version, ask_hash, store_format)
+        self._pages = PeerRoutes(identity.cluster_id, members, cluster_version, ask_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
         self._servers: list[tuple[asyncio.Server | TlsListener, Server]] = []
         self._handlers: TransportHandlers | None = None
@@ -190,12 +190,12 @@ class PeerTransport:
         peer = self._peers.get(member)
         return peer.connected_since if peer is not None else None
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What is published of the connections between members."""
         me = f"{self.identity.member_id:x}"
         peers = [(f"{member:x}", peer) for member, peer in self._peers.items()]
         counts = [(f"{member:x}", counts) for member, counts in self._incoming.counts.items()]
-        figures: Figures = {}
+        figures: MetricValues = {}
         for further in self._further_figures:
             figures |= further()
         return figures | {
@@ -257,7 +257,7 @@ class PeerTransport:
             return
         if len(self._said) >= SAID_MAX:
             self._said.clear()
-        self._said[key] = now + SAY_AGAIN_S
+        self._said[key] = now + LOG_AGAIN_S
         if member:
             fields = {"remote_peer_id": f"{member:x}", **fields}
         self._logger.log(level, text, **fields)

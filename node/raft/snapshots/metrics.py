@@ -6,7 +6,7 @@ from typing import Final
 
 import orjson
 
-from kvorum.node.links.stats import Figures, Histogram, add, histogram
+from kvorum.node.links.stats import Histogram, MetricValues, add, histogram
 from kvorum.node.snapshot_files import FIGURES, Files
 from kvorum.telemetry.log import Logger
 
@@ -40,7 +40,7 @@ class ReceivedCounts:
         self._senders: dict[int, SenderCounts] = {}
         self.fsync_s: Histogram = histogram("etcd_snap_db_fsync_duration_seconds")
         self.save_s: Histogram = histogram("etcd_snap_db_save_total_duration_seconds")
-        self._before: Figures = {}
+        self._before: MetricValues = {}
         try:
             given = files.take(self._path)
             if given is not None:
@@ -57,10 +57,10 @@ class ReceivedCounts:
             counts = self._senders[sender] = SenderCounts()
         return counts
 
-    def totals(self) -> Figures:
+    def totals(self) -> MetricValues:
         """All counts, by series."""
         senders = [(f"{member:x}", counts) for member, counts in self._senders.items()]
-        own: Figures = {
+        own: MetricValues = {
             _SUCCESSES: [[[name], counts.successes] for name, counts in senders],
             "etcd_network_snapshot_receive_failures": [[[name], counts.failures] for name, counts in senders],
             "etcd_network_snapshot_receive_total_duration_seconds": [

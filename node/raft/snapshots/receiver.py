@@ -13,11 +13,11 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.errors import Code
 from kvorum.node import snapshot_files as places
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused
 from kvorum.node.raft.snapshots.metrics import ReceivedCounts
-from kvorum.node.raft.snapshots.spool import Damaged, NoRoom, Spool
+from kvorum.node.raft.snapshots.spool import Damaged, DiskFull, Spool
 from kvorum.node.raft.snapshots.transfer import (
     SNAPSHOT,
     FilePosition,
@@ -42,7 +42,7 @@ ABSENCE_S: Final = 60.0
 _NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
-class LogStanding(NamedTuple):
+class LogPosition(NamedTuple):
     """Where this member is: its term, and up to which index it knows that entries are committed."""
 
     term: int
@@ -71,7 +71,7 @@ RunAside = Callable[[Callable[[], None], Done], None]
 """Runs work in the one thread for it, in the order given, and then tells `done` in the loop."""
 
 
-class Arrival(Enum):
+class ReceiveState(Enum):
     """What becomes of the snapshot that is here."""
 
     ARRIVING = "chunks are awaited"
@@ -103,7 +103,7 @@ class _Reception:
         self.header = header
         self.spool = spool
         self.stream: _Stream | None = stream
-        self.state = Arrival.ARRIVING
+        self.state = ReceiveState.ARRIVING
         self.place = header.skip_empty(FilePosition(0, 0))  # of the next chunk
         self.ready = False  # the directory is there
         self.queued_bytes = 0
@@ -117,7 +117,7 @@ class _Reception:
 
 
 class SnapshotReceiver:
-    """Serves `/kvorum.Peer/Snapshot`. Everything but `run_aside`'s work happens in the loop."""
+    """Serves `/kvorum.Peer/Snapshot`. Everything but `run_in_thread`'s work happens in the loop."""
 
     def __init__(
         self,
@@ -125,9 +125,9 @@ class SnapshotReceiver:
         identity: PeerIdentity,
         snap_path: str,
         removed: Callable[[], Collection[int]],
-        standing: Callable[[], LogStanding],
+        standing: Callable[[], LogPosition],
         on_received: Callable[[Message], None],
-        run_aside: RunAside,
+        run_in_thread: RunAside,
         now: Callable[[], float],
         logger: Logger,
         files: Files | None = None,
@@ -139,7 +139,7 @@ class SnapshotReceiver:
         self._removed = removed
         self._standing = standing
         self._on_received = on_received
-        self._run_aside = run_aside
+        self._run_in_thread = run_in_thread
         self._now = now
         self._logger = logger
         self._files = files if files is not None else Files()
@@ -163,7 +163,7 @@ class SnapshotReceiver:
     def tick(self) -> None:
         """Called every second or so: gives up what nobody goes on with, and what the core would refuse."""
         current = self._current
-        if current is None or current.state is not Arrival.ARRIVING:
+        if current is None or current.state is not ReceiveState.ARRIVING:
             return
         term, commit = self._standing()
         if current.index <= commit:
@@ -179,23 +179,23 @@ class SnapshotReceiver:
         A rename and a sync, here and now: after it nothing is left to be done but to ask for that generation.
         """
         current = self._current
-        assert current is not None and current.state is Arrival.WAITING and current.index == index
+        assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         places.decide(self._snap_path, index, self._files)
-        current.state = Arrival.DECIDED
+        current.state = ReceiveState.DECIDED
         self._counts.give_on()
 
     def refuse(self, index: int) -> None:
         """The core does not want the snapshot."""
         current = self._current
-        assert current is not None and current.state is Arrival.WAITING and current.index == index
+        assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
         self._logger.info("dropped a snapshot that is not needed any more", snapshot_index=index)
-        self._run_aside(lambda: places.refuse(self._snap_path, index, self._files), self._removed_files)
+        self._run_in_thread(lambda: places.refuse(self._snap_path, index, self._files), self._removed_files)
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What is published of received snapshots."""
         current = self._current
-        arriving = current is not None and current.state in (Arrival.ARRIVING, Arrival.CLOSING)
+        arriving = current is not None and current.state in (ReceiveState.ARRIVING, ReceiveState.CLOSING)
         sender = f"{current.sender:x}" if current is not None and arriving else ""
         totals = self._counts.totals()
         return totals | {
@@ -243,14 +243,14 @@ class SnapshotReceiver:
                 reception.ready = True
                 self._welcome(reception)
 
-        self._run_aside(spool.begin, begun)
+        self._run_in_thread(spool.begin, begun)
 
     def on_chunk(self, stream: _Stream, message: bytes) -> None:
         """The next data."""
         current = stream.reception
         assert current is not None
         try:
-            if not current.ready or current.state is not Arrival.ARRIVING:
+            if not current.ready or current.state is not ReceiveState.ARRIVING:
                 raise Malformed("data where none was asked for")
             chunk = decode_chunk(message, current.place, current.header)
         except Malformed as error:
@@ -277,7 +277,7 @@ class SnapshotReceiver:
             elif current.queued_bytes <= QUEUE_BYTES // 2 and current.stream is not None:
                 current.stream.resume()
 
-        self._run_aside(lambda: current.spool.write(chunk), written)
+        self._run_in_thread(lambda: current.spool.write(chunk), written)
         if current.place == current.header.end:
             self._close(current)
 
@@ -286,7 +286,7 @@ class SnapshotReceiver:
         current = stream.reception
         if current is None:
             stream.end(Code.INVALID_ARGUMENT, "a snapshot without a header")
-        elif current.state is Arrival.ARRIVING:
+        elif current.state is ReceiveState.ARRIVING:
             self._fail(current, Code.INVALID_ARGUMENT, "the snapshot ended before its end")
 
     def on_lost(self, stream: _Stream, reason: CancelReason) -> None:
@@ -321,7 +321,7 @@ class SnapshotReceiver:
         return None if snap.snapshot.index <= commit else header
 
     def _go_on(self, current: _Reception, stream: _Stream) -> None:
-        if current.state in (Arrival.WAITING, Arrival.DECIDED):
+        if current.state in (ReceiveState.WAITING, ReceiveState.DECIDED):
             stream.end(Code.OK, "")
             return
         if current.stream is not None:
@@ -329,7 +329,7 @@ class SnapshotReceiver:
         current.stream = stream
         current.heard_at = self._now()
         stream.reception = current
-        if current.ready and current.state is Arrival.ARRIVING:
+        if current.ready and current.state is ReceiveState.ARRIVING:
             self._welcome(current)
         if current.queued_bytes >= QUEUE_BYTES:
             stream.pause()
@@ -339,7 +339,7 @@ class SnapshotReceiver:
         snap = header.message
         assert snap.snapshot is not None
         newer = (snap.term, snap.snapshot.index) > (current.header.message.term, current.index)
-        if current.state is not Arrival.ARRIVING or not (newer or snap.sender == current.sender):
+        if current.state is not ReceiveState.ARRIVING or not (newer or snap.sender == current.sender):
             raise StreamRefused(Code.RESOURCE_EXHAUSTED, f"the snapshot of entry {current.index} is being received")
         self._fail(current, Code.ABORTED, "another snapshot has come")
 
@@ -351,7 +351,7 @@ class SnapshotReceiver:
 
     def _close(self, current: _Reception) -> None:
         """All data has come."""
-        current.state = Arrival.CLOSING
+        current.state = ReceiveState.CLOSING
 
         def finished(error: BaseException | None) -> None:
             if error is not None:
@@ -359,7 +359,7 @@ class SnapshotReceiver:
                 return
             if current is not self._current:
                 return  # its sender went on after the end; its files are about to be removed
-            current.state = Arrival.WAITING
+            current.state = ReceiveState.WAITING
             took_s = self._now() - current.begun_at
             self._counts.save_s.observe(took_s)
             counts = self._counts.of(current.sender)
@@ -376,10 +376,10 @@ class SnapshotReceiver:
             self._part(current, Code.OK, "")
             self._on_received(current.header.message)
 
-        self._run_aside(current.spool.finish, finished)
+        self._run_in_thread(current.spool.finish, finished)
 
     def _fail_with(self, current: _Reception, error: BaseException) -> None:
-        if isinstance(error, NoRoom) or (isinstance(error, OSError) and error.errno in _NO_ROOM):
+        if isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_ROOM):
             self._fail(current, Code.RESOURCE_EXHAUSTED, str(error))
         elif isinstance(error, Damaged):
             self._fail(current, Code.DATA_LOSS, str(error))
@@ -403,7 +403,7 @@ class SnapshotReceiver:
             error=text,
         )
         self._part(current, code, text)
-        self._run_aside(current.spool.drop, self._removed_files)
+        self._run_in_thread(current.spool.drop, self._removed_files)
 
     def _removed_files(self, error: BaseException | None) -> None:
         if isinstance(error, OSError):

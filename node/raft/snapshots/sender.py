@@ -78,7 +78,7 @@ class SendFailed(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class SendJob:
     """What to send, and where to. `message` is a batch (`codec`) of the one SNAP message; `metadata` is that of a
     stream between the two members; `path` is the checkpoint's directory."""
 
@@ -106,7 +106,7 @@ def describe(path: str) -> tuple[CheckpointFile, ...]:
     return tuple(files)
 
 
-class Sending:
+class SnapshotUpload:
     """One snapshot on its way; `sent_bytes` counts data given to streams, also what had to be repeated."""
 
     def __init__(
@@ -196,7 +196,7 @@ async def _in_time(step: Awaitable[T]) -> T:
         return await step
 
 
-def main(order: Order) -> None:
+def main(order: SendJob) -> None:
     """The process's whole life."""
     tie_to_parent(order.parent_pid, "kvorum-snapshot")
     os.nice(NICENESS)
@@ -208,7 +208,7 @@ def main(order: Order) -> None:
         return lambda: peer_channel(url, order.tls, SNAPSHOT_CLIENT_LIMITS)
 
     try:
-        sending = Sending(order.path, order.message, [dialer(url) for url in order.urls], order.metadata, logger)
+        sending = SnapshotUpload(order.path, order.message, [dialer(url) for url in order.urls], order.metadata, logger)
         logger.info("sending a snapshot", size_bytes=sending.size_bytes, path=order.path, **fields)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(sending.run())

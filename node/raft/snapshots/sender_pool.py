@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.node.config import PeerTls
-from kvorum.node.links.stats import Figures, Histogram, histogram
+from kvorum.node.links.stats import Histogram, MetricValues, histogram
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.sender import Order, main
+from kvorum.node.raft.snapshots.sender import SendJob, main
 from kvorum.runtime.spawn import ChildProcess
 from kvorum.telemetry.log import Logger, LogSettings
 
@@ -46,7 +46,7 @@ class _Member:
         self.duration_s: Histogram = histogram("etcd_network_snapshot_send_total_duration_seconds")
 
 
-class SnapshotSending:
+class SenderPool:
     """`send` is `Transport.send_snapshot`; inside the running loop."""
 
     def __init__(
@@ -76,12 +76,12 @@ class SnapshotSending:
         self.stop(to)
         member = self._members.setdefault(to, _Member())
         member.began_at = time.monotonic()
-        under_way = sum(other.process is not None for other in self._members.values())
-        if under_way >= PROCESSES_MAX:
-            self._logger.warn("a snapshot has to wait for others", remote_peer_id=f"{to:x}", under_way=under_way)
+        in_flight = sum(other.process is not None for other in self._members.values())
+        if in_flight >= PROCESSES_MAX:
+            self._logger.warn("a snapshot has to wait for others", remote_peer_id=f"{to:x}", under_way=in_flight)
             self._ended(to, False)
             return
-        order = Order(
+        order = SendJob(
             parent_pid=os.getpid(),
             member=to,
             urls=tuple(self._urls(to)),
@@ -125,7 +125,7 @@ class SnapshotSending:
         for process in list(self._watched):
             self._join(process)
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         """What is published of snapshots sent."""
         members = [(f"{to:x}", member) for to, member in self._members.items()]
         return {

@@ -16,7 +16,7 @@ RESERVE_BYTES: Final = 128 << 20
 """What must be left on the disk beside the snapshot: for the log, which cannot wait."""
 
 
-class NoRoom(Exception):
+class DiskFull(Exception):
     """The disk has no room for the snapshot."""
 
 
@@ -46,7 +46,7 @@ class Spool:
         size_bytes = self._header.size_bytes
         free_bytes = shutil.disk_usage(self._snap_path).free
         if free_bytes < size_bytes + RESERVE_BYTES:
-            raise NoRoom(f"the snapshot has {size_bytes} bytes, and the disk {free_bytes} bytes left")
+            raise DiskFull(f"the snapshot has {size_bytes} bytes, and the disk {free_bytes} bytes left")
         self._clear()
         Path(self.directory).mkdir(0o700)
 

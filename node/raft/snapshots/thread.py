@@ -10,7 +10,7 @@ from kvorum.node.raft.snapshots.receiver import Done
 
 
 class OneThread:
-    """A `RunAside`: work in the order given, one at a time; `done` is told in the loop."""
+    """A `RunInThread`: work in the order given, one at a time; `done` is told in the loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
         self._loop = loop

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import Command, Failed, UnknownCommand, find, reason, run
+from kvorum.cli.commands import Command, CommandFailed, UnknownCommand, find, reason, run
 from kvorum.cli.completion import candidates, command, completion
 from kvorum.cli.flags import switch, text
 from kvorum.cli.help import page
@@ -36,7 +36,7 @@ def done(call):
 
 
 def refused(call):
-    raise Failed("not today", 7)
+    raise CommandFailed("not today", 7)
 
 
 def said(capsys, *arguments):

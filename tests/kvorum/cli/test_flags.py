@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.flags import DURATION, STRINGS, BadFlag, Flag, HelpWanted, number, parse, switch, text
+from kvorum.cli.flags import DURATION, STRINGS, BadFlag, Flag, HelpRequested, number, parse, switch, text
 
 FLAGS = (
     switch("prefix", ""),
@@ -85,5 +85,5 @@ def test_what_cannot_be_read(arguments, problem):
 
 @pytest.mark.parametrize("arguments", [["--help"], ["-h"], ["a", "-ih"]])
 def test_help_is_a_flag_of_its_own(arguments):
-    with pytest.raises(HelpWanted):
+    with pytest.raises(HelpRequested):
         given(*arguments)

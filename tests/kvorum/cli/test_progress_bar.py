@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from kvorum.cli.progress_bar import CELLS, Progress
+from kvorum.cli.progress_bar import CELLS, ProgressBar
 
 
 class Terminal(io.StringIO):
@@ -15,7 +15,7 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize("file", [Terminal(), io.StringIO()], ids=["terminal", "file"])
 def test_a_bar_on_a_terminal_after_a_second(file: io.StringIO) -> None:
     seconds = iter([0.0, 0.9, 1.0, 1.05, 65.0])
-    with Progress("restoring", 200, file=file, now=lambda: next(seconds)) as progress:
+    with ProgressBar("restoring", 200, file=file, now=lambda: next(seconds)) as progress:
         progress.advance(50)
         assert file.getvalue() == ""
         progress.advance(50)
@@ -31,5 +31,5 @@ def test_a_bar_on_a_terminal_after_a_second(file: io.StringIO) -> None:
 def test_a_total_that_nobody_knows() -> None:
     file = Terminal()
     seconds = iter([0.0, 61.0])
-    Progress("saving", 0, file=file, now=lambda: next(seconds)).advance(1)
+    ProgressBar("saving", 0, file=file, now=lambda: next(seconds)).advance(1)
     assert file.getvalue() == "\r\x1b[Ksaving 1:01"

@@ -4,18 +4,18 @@ import re
 
 import pytest
 
-from kvorum.console.files import FILES, Served, files, send_file
+from kvorum.console.files import FILES, ServerKind, files, send_file
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange
 
 
-def got(target, headers=None, served=Served.BY_MEMBER):
+def got(target, headers=None, served=ServerKind.BY_MEMBER):
     exchange = FakeExchange("GET", target, headers)
     send_file(Request(exchange), served)
     return exchange
 
 
-@pytest.mark.parametrize("served", Served)
+@pytest.mark.parametrize("served", ServerKind)
 def test_the_first_page_says_who_serves_it(served):
     page = got("/console/", served=served)
     assert page.status == 200
@@ -24,7 +24,7 @@ def test_the_first_page_says_who_serves_it(served):
     assert re.findall(rb'data-served="(\w+)"', page.reply) == [served.value]
 
 
-@pytest.mark.parametrize("path", sorted(files(Served.BY_MEMBER)))
+@pytest.mark.parametrize("path", sorted(files(ServerKind.BY_MEMBER)))
 def test_every_file_has_a_type_and_the_guards(path):
     page = got(path)
     assert page.status == 200
@@ -57,4 +57,4 @@ def test_the_files_load_nothing_from_elsewhere_and_write_no_html():
 
 def test_every_import_leads_to_a_file():
     for path in FILES.glob("*.js"):
-        assert set(re.findall(r'from "([^"]+)"', path.read_text())) <= files(Served.BY_MEMBER).keys(), path
+        assert set(re.findall(r'from "([^"]+)"', path.read_text())) <= files(ServerKind.BY_MEMBER).keys(), path

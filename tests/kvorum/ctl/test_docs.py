@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import Client, Put
 from kvorum.cli.commands import call
-from kvorum.cli.flags import HelpWanted
+from kvorum.cli.flags import HelpRequested
 from kvorum.ctl.commands import ROOT as CTL
 from kvorum.utl.command import ROOT as UTL
 from loadtest.harness.launcher import Server
@@ -84,7 +84,7 @@ def test_every_command_line_can_be_read(page):
         name, *arguments = shlex.split(BACKGROUND.sub("", line), comments=True)
         try:
             made = call(CTL if name.endswith("ctl") else UTL, arguments)
-        except HelpWanted:
+        except HelpRequested:
             continue
         assert made.command.run or not made.given.arguments, line
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import errors
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 from kvorum.ctl.subcommands import endpoints
 from kvorum.pb.rpc_pb2 import AlarmResponse
 
@@ -13,5 +13,5 @@ from kvorum.pb.rpc_pb2 import AlarmResponse
 @pytest.mark.parametrize(("status", "healthy"), [(errors.PERMISSION_DENIED, True), (errors.TIMEOUT, False)])
 def test_only_a_denied_permission_is_ignored(monkeypatch, status, healthy):
     monkeypatch.setattr(endpoints, "confirm", Mock())
-    session = Mock(ask=Mock(side_effect=[AlarmResponse(), Failed(status.message)]))
+    session = Mock(ask=Mock(side_effect=[AlarmResponse(), CommandFailed(status.message)]))
     assert endpoints._health(session, "127.0.0.1:2379").healthy == healthy

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.commands import Failed, call
+from kvorum.cli.commands import CommandFailed, call
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -81,7 +81,7 @@ def test_hash(printed):
 
 def test_health_with_an_alarm(printed):
     alarms = AlarmResponse(alarms=[AlarmMember(memberID=7, alarm=AlarmType.NOSPACE)])
-    with pytest.raises(Failed, match="unhealthy cluster"):
+    with pytest.raises(CommandFailed, match="unhealthy cluster"):
         printed("endpoint health --endpoints=h:1", RangeResponse(), alarms)
 
 
@@ -139,6 +139,6 @@ def test_of_a_lease_protobuf_has_the_header_alone(printed):
     "line", ["put a 1 -w table", "move-leader 7 -w fields", "lease revoke 7 -w protobuf", "endpoint status -w protobuf"]
 )
 def test_a_format_that_a_command_lacks_is_refused_before_anything_is_done(printed, line):
-    with pytest.raises(Failed, match="not supported as output format") as caught:
+    with pytest.raises(CommandFailed, match="not supported as output format") as caught:
         printed(line)
     assert caught.value.code == 4

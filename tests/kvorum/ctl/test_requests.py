@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import DEL, GET, PUT
 from kvorum.ctl.subcommands.kv import delete_request, put_request, range_request
@@ -88,7 +88,7 @@ def test_delete():
     ],
 )
 def test_refused(make, arguments, code):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         make(*arguments)
     assert caught.value.code == code
 
@@ -126,7 +126,7 @@ def test_comparisons(line, compare):
     ],
 )
 def test_comparisons_that_cannot_be_read(line):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         comparison(line)
     assert caught.value.code == 3
 
@@ -169,13 +169,13 @@ def test_a_transaction():
 
 @pytest.mark.parametrize("lines", [[], ["\n", "\n"], ["\n", "put a 1\n", "\n", "del a"]])
 def test_a_transaction_that_ends_early(lines):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         read(iter(lines), lambda _: None)
     assert (caught.value.text, caught.value.code) == ("EOF", 3)
 
 
 @pytest.mark.parametrize(("line", "code"), [("put", 3), ("watch a", 3), ("get --nothing a", 3), ("put a", 128)])
 def test_requests_that_cannot_be_read(line, code):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         operation(line)
     assert caught.value.code == code

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.cli.commands import Call, Failed, call
+from kvorum.cli.commands import CommandFailed, Invocation, call
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import GET, GLOBAL, ROOT
 from kvorum.ctl.session import Session
@@ -30,7 +30,7 @@ def test_endpoints(arguments, environment, endpoints):
 
 
 def test_a_flag_beside_the_variable_of_etcdctl_is_refused():
-    with pytest.raises(Failed, match="ETCDCTL_HEX") as caught:
+    with pytest.raises(CommandFailed, match="ETCDCTL_HEX") as caught:
         settings("--hex", ETCDCTL_HEX="true")
     assert caught.value.code == 1
 
@@ -57,7 +57,7 @@ def test_tls(arguments, tls):
 
 @pytest.mark.parametrize("arguments", [["--cert=c"], ["--key=k"], ["--cacert="]])
 def test_half_of_a_certificate(arguments):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         tls_of(parse(GLOBAL, arguments))
     assert caught.value.code == 128
 
@@ -85,7 +85,7 @@ def test_user(arguments, user):
     ],
 )
 def test_pings(arguments, pings):
-    limits = Session(Call((ROOT, GET), parse(GLOBAL, arguments))).limits
+    limits = Session(Invocation((ROOT, GET), parse(GLOBAL, arguments))).limits
     assert (limits.keepalive_interval_s, limits.keepalive_timeout_s) == pings
 
 

@@ -7,13 +7,13 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.json.call import ASIDE_BYTES, metadata_of
+from kvorum.json.call import THREAD_BYTES, metadata_of
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, PATHS, ROUTES
 from kvorum.node.front.http.access import Access
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import Fields
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, FakeUnary, HeldThread, run_inline
@@ -27,7 +27,7 @@ JSON_ERROR = {"content-type": "application/json"}
 class World:
     """A gateway with a Put and a Range behind it."""
 
-    def __init__(self, run_aside: RunAside = run_inline) -> None:
+    def __init__(self, run_in_thread: RunInThread = run_inline) -> None:
         self.clock = Clock()
         self.put = FakeUnary(PutRequest)
         self.put.answer = PutResponse(header=HEADER)
@@ -36,7 +36,7 @@ class World:
             unary={"/etcdserverpb.KV/Put": self.put, "/etcdserverpb.KV/Range": self.range},
             streams={},
             call_later=self.clock.call_later,
-            run_aside=run_aside,
+            run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
             names_are_users=lambda: self.names_are_users,
         )
@@ -349,7 +349,7 @@ def test_every_path_reaches_its_call() -> None:
             unary={route.path: unary},
             streams={},
             call_later=Clock().call_later,
-            run_aside=run_inline,
+            run_in_thread=run_inline,
             message_bytes=MESSAGE_BYTES,
         )
         exchange = FakeExchange("POST", http_path)
@@ -366,7 +366,7 @@ def test_ma18_a_reply_without_a_header_is_an_empty_object() -> None:
 
 
 def large_reply() -> RangeResponse:
-    return RangeResponse(header=HEADER, kvs=[{"key": b"k", "value": b"v" * ASIDE_BYTES}], count=1)
+    return RangeResponse(header=HEADER, kvs=[{"key": b"k", "value": b"v" * THREAD_BYTES}], count=1)
 
 
 def test_a_large_reply_is_made_beside_the_loop_while_others_are_answered() -> None:
@@ -380,7 +380,7 @@ def test_a_large_reply_is_made_beside_the_loop_while_others_are_answered() -> No
     assert world.ask("/v3/kv/put", b'{"key":"aw=="}').status == 200
     assert not large.finished
     thread.release()
-    assert (large.status, len(large.json["kvs"][0]["value"])) == (200, (ASIDE_BYTES + 2) // 3 * 4)
+    assert (large.status, len(large.json["kvs"][0]["value"])) == (200, (THREAD_BYTES + 2) // 3 * 4)
     assert large.reply_headers == JSON_REPLY
 
 
@@ -388,8 +388,8 @@ def test_a_reply_of_just_the_bound_is_made_at_once() -> None:
     thread = HeldThread()
     world = World(thread.run)
     empty = RangeResponse(kvs=[{"value": b"v" * 60_000}])
-    empty.kvs[0].value += b"v" * (ASIDE_BYTES - empty.ByteSize())
-    assert empty.ByteSize() == ASIDE_BYTES
+    empty.kvs[0].value += b"v" * (THREAD_BYTES - empty.ByteSize())
+    assert empty.ByteSize() == THREAD_BYTES
     world.range.answer = empty
     assert world.ask("/v3/kv/range", b"{}").status == 200
     assert not thread.held

@@ -42,7 +42,7 @@ class Ours:
             unary=unary,
             streams=streams,
             call_later=Clock().call_later,
-            run_aside=run_inline,
+            run_in_thread=run_inline,
             message_bytes=2 << 20,
         )
 

@@ -55,7 +55,7 @@ class World:
                 "/etcdserverpb.Lease/LeaseKeepAlive": self.keep_alive,
             },
             call_later=self.clock.call_later,
-            run_aside=run_inline,
+            run_in_thread=run_inline,
             message_bytes=MESSAGE_BYTES,
         )
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.json.call import ASIDE_BYTES
+from kvorum.json.call import THREAD_BYTES
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.stream import QUEUE_BYTES
 from kvorum.pb.election_pb2 import LeaderRequest
@@ -22,7 +22,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.runtime.side_thread import RunAside
+from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire import grpc
 from kvorum.wire.exchange import Request
 from kvorum.wire.server_connection import CancelReason
@@ -43,7 +43,9 @@ CREATE_FOO = WatchRequest(create_request=WatchCreateRequest(key=b"foo"))
 class World:
     """One stream of a gateway, opened at a recording service."""
 
-    def __init__(self, path: str, headers: dict[str, str] | None = None, run_aside: RunAside = run_inline) -> None:
+    def __init__(
+        self, path: str, headers: dict[str, str] | None = None, run_in_thread: RunInThread = run_inline
+    ) -> None:
         http_path, request = REQUESTS[path]
         self.clock = Clock()
         self.service = FakeStreams(request)
@@ -51,7 +53,7 @@ class World:
             unary={},
             streams={path: self.service},
             call_later=self.clock.call_later,
-            run_aside=run_aside,
+            run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
         )
         self.counts = gateway.routes[path]
@@ -304,7 +306,7 @@ def test_a_service_may_refuse_at_its_opening() -> None:
         unary={},
         streams={"/etcdserverpb.Watch/Watch": stream_open},
         call_later=clock.call_later,
-        run_aside=run_inline,
+        run_in_thread=run_inline,
         message_bytes=MESSAGE_BYTES,
     )
     gateway.handle(Request(exchange))
@@ -329,7 +331,7 @@ class LargeWatch(World):
 
     def __init__(self) -> None:
         self.thread = HeldThread()
-        super().__init__("/etcdserverpb.Watch/Watch", run_aside=self.thread.run)
+        super().__init__("/etcdserverpb.Watch/Watch", run_in_thread=self.thread.run)
         self.exchange.body(b'{"create_request":{}}', end=False)
 
     @property
@@ -340,12 +342,12 @@ class LargeWatch(World):
 def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
     watch = LargeWatch()
     watch.stream.send(event(1))
-    watch.stream.send(event(2, ASIDE_BYTES))
+    watch.stream.send(event(2, THREAD_BYTES))
     watch.stream.send(event(3))
-    watch.stream.send(event(4, ASIDE_BYTES))
+    watch.stream.send(event(4, THREAD_BYTES))
     assert watch.received == [1]
     assert not watch.stream.writable
-    assert watch.stream.buffered_bytes == sum(map(len, (event(2, ASIDE_BYTES), event(3), event(4, ASIDE_BYTES))))
+    assert watch.stream.buffered_bytes == sum(map(len, (event(2, THREAD_BYTES), event(3), event(4, THREAD_BYTES))))
     for expected in ([1, 2], [1, 2, 3], [1, 2, 3, 4]):
         assert (watch.stream.writable, "writable" in watch.told) == (False, False)
         watch.thread.release()
@@ -357,7 +359,7 @@ def test_what_is_sent_after_a_large_message_waits_for_it() -> None:
 
 def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
     watch = LargeWatch()
-    watch.stream.send(event(1, ASIDE_BYTES))
+    watch.stream.send(event(1, THREAD_BYTES))
     watch.stream.end(*errors.NO_LEADER)
     watch.stream.send(event(2))
     assert not watch.exchange.finished
@@ -369,7 +371,7 @@ def test_the_end_of_a_stream_waits_for_its_large_message() -> None:
 
 def test_a_client_that_leaves_while_a_large_message_is_made() -> None:
     watch = LargeWatch()
-    watch.stream.send(event(1, ASIDE_BYTES))
+    watch.stream.send(event(1, THREAD_BYTES))
     watch.stream.send(event(2))
     watch.exchange.disconnect()
     assert watch.service.told[-1] == ("cancel", CancelReason.LOST)

@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 from kvorum.runtime import fd_limits
-from kvorum.runtime.fd_limits import WARN_AGAIN_S, FdWatch, fds_in_use, raise_fd_limit
+from kvorum.runtime.fd_limits import WARN_AGAIN_S, FdMonitor, fds_in_use, raise_fd_limit
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from loadtest.harness import processes
 from loadtest.harness.launcher import Kind, Server, wait_until
@@ -47,7 +47,7 @@ def test_the_warning_comes_once_a_minute() -> None:
     log = Logger((lambda _level, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     used = limit // 5 * 4 - 1
-    watch = FdWatch(log, lambda: used)
+    watch = FdMonitor(log, lambda: used)
     watch.look(100)
     assert not lines
     used += 1

@@ -5,9 +5,9 @@ import sys
 
 PROGRAM = """
 import sys
-from kvorum.runtime.lazy_imports import leave_for_later
-leave_for_later()
-leave_for_later()
+from kvorum.runtime.lazy_imports import defer_unused_imports
+defer_unused_imports()
+defer_unused_imports()
 import inspect
 from google.protobuf.internal import python_message
 from kvorum.pb.rpc_pb2 import PutRequest

@@ -6,16 +6,16 @@ from typing import NamedTuple
 
 import pytest
 
-from kvorum.runtime.lifeline import TEXT_MAX_BYTES, Lifeline, Word, decode, encode
+from kvorum.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, Lifeline, decode, encode
 
 
 class Pair(NamedTuple):
     child: Lifeline
     supervisor: socket.socket
 
-    def heard(self) -> list[tuple[Word, str]]:
+    def heard(self) -> list[tuple[ControlMessage, str]]:
         """All messages that have come."""
-        messages: list[tuple[Word, str]] = []
+        messages: list[tuple[ControlMessage, str]] = []
         while True:
             try:
                 packet = self.supervisor.recv(TEXT_MAX_BYTES + 1)
@@ -37,7 +37,7 @@ def pair() -> Iterator[Pair]:
 def test_beats_go_out_once_per_interval(pair: Pair) -> None:
     for tenth in range(25):
         pair.child.beat(100 + tenth / 10)
-    assert pair.heard() == [(Word.BEAT, "")] * 3
+    assert pair.heard() == [(ControlMessage.BEAT, "")] * 3
 
 
 def test_every_word_arrives_with_its_text(pair: Pair) -> None:
@@ -47,29 +47,29 @@ def test_every_word_arrives_with_its_text(pair: Pair) -> None:
     pair.child.finished("removed")
     pair.child.restart("snapshot")
     assert pair.heard() == [
-        (Word.READY, ""),
-        (Word.LONG_BEGIN, "flush"),
-        (Word.FAILED, "é"),
-        (Word.LONG_END, ""),
-        (Word.FINISHED, "removed"),
-        (Word.RESTART, "snapshot"),
+        (ControlMessage.READY, ""),
+        (ControlMessage.LONG_BEGIN, "flush"),
+        (ControlMessage.FAILED, "é"),
+        (ControlMessage.LONG_END, ""),
+        (ControlMessage.FINISHED, "removed"),
+        (ControlMessage.RESTART, "snapshot"),
     ]
 
 
 def test_a_long_operation_ends_when_it_fails(pair: Pair) -> None:
     with pytest.raises(ZeroDivisionError), pair.child.long_operation("flush"):
         raise ZeroDivisionError
-    assert pair.heard()[-1] == (Word.LONG_END, "")
+    assert pair.heard()[-1] == (ControlMessage.LONG_END, "")
 
 
 def test_a_long_text_is_cut() -> None:
-    assert len(encode(Word.FAILED, "é" * TEXT_MAX_BYTES)) == TEXT_MAX_BYTES + 1
-    assert decode(encode(Word.FAILED, "\udcff"))[1] == "\\udcff"
+    assert len(encode(ControlMessage.FAILED, "é" * TEXT_MAX_BYTES)) == TEXT_MAX_BYTES + 1
+    assert decode(encode(ControlMessage.FAILED, "\udcff"))[1] == "\\udcff"
 
 
 def test_stop_is_heard_once_and_for_all(pair: Pair) -> None:
     assert not pair.child.stop_requested()
-    pair.supervisor.send(encode(Word.STOP))
+    pair.supervisor.send(encode(ControlMessage.STOP))
     assert pair.child.stop_requested()
     assert pair.child.stop_requested()
 
@@ -87,9 +87,9 @@ def test_a_supervisor_that_does_not_read_blocks_nobody(pair: Pair) -> None:
         pair.child.beat(second)
     pair.child.ready()
     pair.child.failed("late")
-    assert all(word is Word.BEAT for word, _ in pair.heard())
+    assert all(word is ControlMessage.BEAT for word, _ in pair.heard())
     pair.child.beat(20_000)
-    assert pair.heard() == [(Word.READY, ""), (Word.FAILED, "late"), (Word.BEAT, "")]
+    assert pair.heard() == [(ControlMessage.READY, ""), (ControlMessage.FAILED, "late"), (ControlMessage.BEAT, "")]
 
 
 def test_words_that_wait_are_bounded(pair: Pair) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.telemetry import log_rotation
 from kvorum.telemetry.log import Logger, LogSettings
-from kvorum.telemetry.log_rotation import DAY_S, Backup, Cleaning, RotatingFile, Rotation, backup_name, backups, plan
+from kvorum.telemetry.log_rotation import DAY_S, Backup, CleanupPlan, RotatingFile, Rotation, backup_name, backups, plan
 
 NOW_S = 1_700_000_000.123
 """2023-11-14T22:13:20.123Z"""
@@ -81,20 +81,20 @@ class TestPlan:
     FOUND = (Backup(900.0, "d"), Backup(800.0, "c"), Backup(700.0, "b"), Backup(100.0, "a"))
 
     def test_nothing_is_asked_for(self) -> None:
-        assert plan(self.FOUND, Rotation(), 1000.0) == Cleaning([], [])
+        assert plan(self.FOUND, Rotation(), 1000.0) == CleanupPlan([], [])
 
     def test_the_newest_are_kept(self) -> None:
-        assert plan(self.FOUND, Rotation(max_backups=2), 1000.0) == Cleaning(["b", "a"], [])
+        assert plan(self.FOUND, Rotation(max_backups=2), 1000.0) == CleanupPlan(["b", "a"], [])
 
     def test_the_old_ones_are_deleted(self) -> None:
-        assert plan(self.FOUND, Rotation(max_age_s=250), 1000.0) == Cleaning(["b", "a"], [])
+        assert plan(self.FOUND, Rotation(max_age_s=250), 1000.0) == CleanupPlan(["b", "a"], [])
 
     def test_the_rest_is_compressed(self) -> None:
-        assert plan(self.FOUND, Rotation(max_backups=3, compress=True), 1000.0) == Cleaning(["a"], ["d", "c", "b"])
+        assert plan(self.FOUND, Rotation(max_backups=3, compress=True), 1000.0) == CleanupPlan(["a"], ["d", "c", "b"])
 
     def test_one_that_lies_there_in_both_forms_counts_once(self) -> None:
         found = (Backup(900.0, "c.gz"), Backup(900.0, "c"), Backup(800.0, "b.gz"), Backup(700.0, "a.gz"))
-        assert plan(found, Rotation(max_backups=2, compress=True), 1000.0) == Cleaning(["a.gz"], ["c"])
+        assert plan(found, Rotation(max_backups=2, compress=True), 1000.0) == CleanupPlan(["a.gz"], ["c"])
 
 
 class TestFile:

@@ -88,6 +88,6 @@ def test_gunzip_stops_at_the_limit() -> None:
     packed = gzip.compress(b"\0" * 10_000_000)
     assert grpc.gunzip(gzip.compress(b"x" * 100), 100) == b"x" * 100
     for bad, limit, code in ((packed, 1_000, 8), (b"junk", 1_000, 13), (gzip.compress(b"x")[:-3], 1_000, 13)):
-        with pytest.raises(grpc.MessageFault) as caught:
+        with pytest.raises(grpc.MessageError) as caught:
             grpc.gunzip(bad, limit)
         assert caught.value.code == code

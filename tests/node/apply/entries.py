@@ -9,9 +9,9 @@ from kvorum.node import membership
 from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.state_machine import USER_CHANGES, Machine
+from kvorum.node.apply.machine.state_machine import USER_CHANGES, StateMachine
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
@@ -138,10 +138,10 @@ class MachineUnderTest:
         )
         self.alarms = Alarms(self.database.scan(alarms.TABLE, bytes((alarms.TABLE[0] + 1,))))
         self.membership = Membership(self.database.scan(membership.TABLE, bytes((membership.TABLE[0] + 1,))))
-        self.users = Users(self.database.scan(auth_rows.TABLE, bytes((auth_rows.TABLE[0] + 1,))))
+        self.users = AuthStore(self.database.scan(auth_rows.TABLE, bytes((auth_rows.TABLE[0] + 1,))))
         self.logins: list[tuple[str, bytes]] = []
         self.physical = PhysicalReplies()
-        self.machine = Machine(
+        self.machine = StateMachine(
             member_id=MEMBER,
             incarnation=INCARNATION,
             store=self.store,

@@ -34,7 +34,7 @@ from kvorum.node.links.requests import (
     LINEARIZABLE,
     READ,
     REPLY,
-    Known,
+    AuthMethod,
     Op,
     pack_read,
     pack_refused,
@@ -402,7 +402,7 @@ def test_L22_L23_only_a_confirmed_leader_revokes(member: MemberUnderTest) -> Non
         forwards(b"\xff" * 16),
         forwards(b"", header=READER[:-1]),
         forwards(keep_alive(0, 5, b"\1")),
-        forwards(keep_alive(0, 5, pack_user("", 3, Known.LOGIN) + b"\xff")),
+        forwards(keep_alive(0, 5, pack_user("", 3, AuthMethod.LOGIN) + b"\xff")),
         forwards(keep_alive(0, 5, pack_refused(300, "no code of gRPC"))),
         forwards(READ.pack(2, Op.LEASE_KEEP_ALIVE, 0, 11, FIRST_READ_SEQUENCE) + b"\x08\5"),
     ],
@@ -414,7 +414,7 @@ def test_what_a_member_forwards_is_looked_at_first(member: MemberUnderTest, fram
     assert member.log.has("dropped what another member forwarded")
 
 
-@pytest.mark.parametrize("user", [pack_user("änn", 3, Known.LOGIN), pack_refused(*errors.INVALID_AUTH_TOKEN)])
+@pytest.mark.parametrize("user", [pack_user("änn", 3, AuthMethod.LOGIN), pack_refused(*errors.INVALID_AUTH_TOKEN)])
 def test_what_a_member_forwards_may_name_its_user(member: MemberUnderTest, user: bytes) -> None:
     member.lead_by(MEMBER, solo=True)
     member.turn(forwards(keep_alive(0, 5, user)))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.apply.process import TASK_PATIENCE_S
+from kvorum.node.apply.process import TASK_TIMEOUT_S
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import (
     HashKVRequest,
@@ -27,7 +27,7 @@ def apply(apply: ApplyUnderTest, clock: MonotonicClock) -> ApplyUnderTest:
     lease = LeaseGrantRequest(ID=5, TTL=1000)
     logged = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=5, remaining_TTL=400)])
     apply.turn(apply.entries(normal(batch(lease, logged, *[PutRequest(key=b"%05d" % key) for key in range(KEYS)]))))
-    while (patience_s := apply.apply.patience_s()) < 10 * TASK_PATIENCE_S:
+    while (patience_s := apply.apply.patience_s()) < 10 * TASK_TIMEOUT_S:
         clock.now_s += patience_s
         apply.turn()
     apply.answered()

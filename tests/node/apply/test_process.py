@@ -8,11 +8,11 @@ import pytest
 
 from kvorum.node.apply import process
 from kvorum.node.apply.host import host, quota
-from kvorum.node.apply.host.heartbeat import Progress
+from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.maintenance.compactor import MOST_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.writes import pipeline
@@ -83,7 +83,7 @@ def test_raft_gets_the_checkpoint_it_asks_for(apply: ApplyUnderTest) -> None:
     Path(apply.child.config.snap_path).mkdir()
     ask = unpack(pack(Process.RAFT, Kind.CHECKPOINT_ASK, 0, CHECKPOINT_ASK.pack(3)))
     apply.turn(control=(ask,))
-    assert apply.apply.patience_s() <= 2 * process.TASK_PATIENCE_S
+    assert apply.apply.patience_s() <= 2 * process.TASK_TIMEOUT_S
 
     def answered() -> bool:
         apply.turn()
@@ -406,7 +406,7 @@ class CompactorUnderTest:
         self.compactor = Compactor(
             self.store.store.compaction,
             self.outbox,
-            ApplyFigures(),
+            ApplyMetrics(),
             self.clock,
             self.log.logger,
             batch_limit=batch_limit,
@@ -562,7 +562,7 @@ class FakeLifeline:
 def test_work_that_takes_long_is_no_silence_and_idleness_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum.node.apply.host.heartbeat.INTERVAL_S", 0.001)
     lifeline = FakeLifeline()
-    progress = Progress(cast(Lifeline, lifeline))
+    progress = HeartbeatThread(cast(Lifeline, lifeline))
     with progress:
         wait_until(lambda: lifeline.beats > 2, "beats")
     before = lifeline.beats

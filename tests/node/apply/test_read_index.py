@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.apply import read_index as module
-from kvorum.node.apply.read_index import RETRY_S, ReadIndex, Waiting, split
+from kvorum.node.apply.read_index import RETRY_S, PendingReads, ReadIndex, split
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, LINEARIZABLE, Op, pack_read
 from kvorum.pb.rpc_pb2 import RangeRequest
 
 TIMEOUT_S = 7.0
 
 
-def names(waiting: Iterable[Waiting]) -> list[bytes]:
+def names(waiting: Iterable[PendingReads]) -> list[bytes]:
     return [one.data for one in waiting]
 
 

@@ -15,7 +15,7 @@ def test_it_is_not_reopened_until_the_failed_compaction_fits():
 
     database = Mock(unflushed_bytes=1 << 20, compaction_bytes=200 << 20)
     database.check_writable.side_effect = Exception("IO error: 000009.sst: Disk quota exceeded")
-    host = Mock(probe_disk=probe_disk, run_aside=run_at_once, free_bytes=lambda: 1 << 40)
+    host = Mock(probe_disk=probe_disk, run_in_thread=run_at_once, free_bytes=lambda: 1 << 40)
     health = StoreHealth(database, host, Lines().logger)
     for now in range(70):
         quota_left = (100 if now < 60 else 300) << 20

@@ -10,10 +10,10 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.metrics import ApplyFigures
-from kvorum.node.apply.timing import Read, Times
+from kvorum.node.apply.metrics import ApplyMetrics
+from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.requests import Op
-from kvorum.node.slow_log import SlowLines
+from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from tests.node.apply.entries import batch, normal
 from tests.node.apply.reads.test_dispatch import ReadsUnderTest
@@ -31,9 +31,9 @@ class Harness:
     def __init__(self) -> None:
         self.now = 1000.0
         self.lines: list[dict[str, str]] = []
-        self.figures = ApplyFigures()
-        lines = SlowLines(self._warn, 0.1, unix_s=lambda: self.now)
-        self.times = Times(lines, self.figures, lambda: self.now)
+        self.figures = ApplyMetrics()
+        lines = SlowLog(self._warn, 0.1, unix_s=lambda: self.now)
+        self.times = ApplyTimer(lines, self.figures, lambda: self.now)
 
     def _warn(self, message: str, **fields: Any) -> None:
         assert message == "apply request took too long"
@@ -51,7 +51,7 @@ class Harness:
         assert self.times.apart(op, handler)(request.SerializeToString()) == b"reply"
 
 
-def counted(times: Times, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
+def counted(times: ApplyTimer, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
     figures = times.snapshot()[name]
     return {tuple(values): (figure["count"], round(figure["sum"], 6)) for values, figure in figures}
 
@@ -130,10 +130,10 @@ def test_slow_reads_are_told_as_the_reference_does() -> None:
     header = b"\n\x02\x18\x07"
     reply = header + b"\x12\x03\n\x01a" + b" \x01"
     request = RangeRequest(key=b"a").SerializeToString()
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.RANGE, request, reply))
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.RANGE, request, b"", "compacted"))
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, Read(Op.HASH_KV, b"", header))
-    h.times.read_alone(h.now - 0.09, h.now - 0.09, Read(Op.TXN_READ, b"", header))
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, reply))
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, b"", "compacted"))
+    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.HASH_KV, b"", header))
+    h.times.read_alone(h.now - 0.09, h.now - 0.09, CompletedRead(Op.TXN_READ, b"", header))
     common = {"took": "300ms", "expected-duration": "100ms"}
     assert h.lines == [
         common

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.command_line import shown
-from kvorum.node.flags.table import FLAGS, IGNORED, Standing
+from kvorum.node.flags.table import FLAGS, IGNORED, Support
 from kvorum.node.flags.values import ValueKind
 from kvorum.telemetry.log import Level, LogFormat
 from kvorum.urls import Url
@@ -408,7 +408,7 @@ class TestChecks:
     def test_every_flag_that_is_served_changes_something(self) -> None:
         """One that is accepted and ignored is worse than none."""
         for flag in FLAGS.values():
-            if flag.standing is not Standing.SUPPORTED or flag.name in ONE_VALUE:
+            if flag.standing is not Support.SUPPORTED or flag.name in ONE_VALUE:
                 continue
             values = TWO_VALUES.get(flag.name) or (flag.default, OF_KIND[flag.kind](flag.default))
             one, other = (config("--data-dir=a", *values[2:], f"--{flag.name}={value}") for value in values[:2])

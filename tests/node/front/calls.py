@@ -1,14 +1,14 @@
-"""A front's `Calls` without a loop and without links, unless a test gives them."""
+"""A front's `PendingCalls` without a loop and without links, unless a test gives them."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvorum.node.front.dispatch.calls import Calls
+from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.links.frames import Process
 
 
-def make_calls(**given: Any) -> Calls:
+def make_calls(**given: Any) -> PendingCalls:
     """What is sent is lost, callbacks come at once, and no time passes."""
     quiet: dict[str, Any] = {
         "origin": Process.FRONT,
@@ -20,4 +20,4 @@ def make_calls(**given: Any) -> Calls:
         "now": lambda: 0.0,
         "timeout_s": 7.0,
     }
-    return Calls(**{**quiet, **given})
+    return PendingCalls(**{**quiet, **given})

@@ -10,11 +10,11 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash, Told
-from kvorum.node.front.corruption_checks import DataChecks, MemberHashes, raises_corrupt
+from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.links.frames import Kind, Process, pack
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, LINEARIZABLE, OWN, READ, REPLY, Op
-from kvorum.node.links.state import StateAsks
+from kvorum.node.links.state import StateQueries
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVResponse, ResponseHeader
 from kvorum.pb.rpc_pb2 import Member as Peer
@@ -42,7 +42,7 @@ class Surroundings:
         self.held: list[Callable[[], None]] | None = None
         self.lines: list[dict[str, object]] = []
         self.log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
-        self.checks = DataChecks(self.member, self, self.accused.append, self.log)
+        self.checks = CorruptionChecker(self.member, self, self.accused.append, self.log)
 
     def own(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
         self.asked.append("current" if is_current else "own")
@@ -146,7 +146,7 @@ def test_the_others_are_asked_where_they_listen_and_apply_for_this_member_s_hash
         return PeerHash(DATA._replace(revision=revision), 12)
 
     hashes = MemberHashes(
-        member, StateAsks(lambda *_: None, around.clock.call_later), ask, lambda *call: turns.put(call), around.log
+        member, StateQueries(lambda *_: None, around.clock.call_later), ask, lambda *call: turns.put(call), around.log
     )
     heard: list[object] = []
     hashes.others(5, heard.append)

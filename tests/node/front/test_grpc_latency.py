@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from kvorum.node.front.grpc_latency import HandlingTimes
+from kvorum.node.front.grpc_latency import GrpcLatency
 from tests.fakes import Head, Sink
 
 
@@ -21,7 +21,7 @@ def test_a_call_is_timed_and_its_caller_s_certificate_still_seen() -> None:
         now[0] += 0.5
         sink.reply(token, message)
 
-    times = HandlingTimes(lambda: now[0])
+    times = GrpcLatency(lambda: now[0])
     client = Client()
     times.timed({"/a.B/C": handler})["/a.B/C"](client, 7, Head(), b"m")
     assert seen == [("192.0.2.1:4711", "alice")]

@@ -4,20 +4,20 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.front.leader_history import Leaders
+from kvorum.node.front.leader_history import LeaderHistory
 
 ME, OTHER, THIRD = 7, 8, 9
 ELECTION_S = 1.0
 
 
 @pytest.fixture
-def leaders() -> Leaders:
-    made = Leaders(ME, ELECTION_S)
+def leaders() -> LeaderHistory:
+    made = LeaderHistory(ME, ELECTION_S)
     made.voters = (ME, OTHER, THIRD)
     return made
 
 
-def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: Leaders) -> None:
+def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: LeaderHistory) -> None:
     not_proposed = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
     assert leaders.why_late(100) == not_proposed, "nobody has led yet"
     leaders.on_leadership(OTHER, 50)
@@ -37,7 +37,7 @@ def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: Leaders
 )
 @pytest.mark.parametrize("still_leads", [True, False])
 def test_P12_requests_from_just_before_an_election(
-    leaders: Leaders, sent_at: float, status: Status, still_leads: bool
+    leaders: LeaderHistory, sent_at: float, status: Status, still_leads: bool
 ) -> None:
     leaders.on_leadership(OTHER, 50)
     leaders.on_leadership(0, 109)
@@ -61,14 +61,14 @@ def test_P12_requests_from_just_before_an_election(
     ],
 )
 def test_P12_a_member_that_was_cut_off(
-    leaders: Leaders, leader: int, connected_since: dict[int, float] | None, status: Status
+    leaders: LeaderHistory, leader: int, connected_since: dict[int, float] | None, status: Status
 ) -> None:
     leaders.on_leadership(leader, 50)
     leaders.connected_since = connected_since
     assert leaders.why_late(100) == status
 
 
-def test_WP11_three_looks_in_a_row_without_a_leader(leaders: Leaders) -> None:
+def test_WP11_three_looks_in_a_row_without_a_leader(leaders: LeaderHistory) -> None:
     assert [leaders.check() for _ in range(5)] == [False, False, True, False, False], "once"
     leaders.on_leadership(OTHER, 1)
     assert not leaders.check()

@@ -6,7 +6,7 @@ from kvorum import errors
 from kvorum.node.capabilities import published_version
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Limits, Member
-from kvorum.node.front.publish import Announcement
+from kvorum.node.front.publish import Publisher
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
@@ -38,7 +38,7 @@ class Under:
         self.member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=OTHER)
         self.proposals = Proposals()
         self.events: list[str] = []
-        self.announcement = Announcement(
+        self.announcement = Publisher(
             self.member,
             self.proposals,
             own,

@@ -19,7 +19,7 @@ from kvorum.node.front.member import (
 from kvorum.node.front.services import health, kv, lease, maintenance
 from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, batches
-from kvorum.node.links.state import StateAsks
+from kvorum.node.links.state import StateQueries
 from kvorum.pb.health_pb2 import HealthCheckRequest
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
@@ -45,7 +45,7 @@ class Front:
         self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls, term=2, leader=MEMBER)
         self.sink = Sink()
         self.health = health.Health()
-        states = StateAsks(lambda *_: None, lambda *_: None)
+        states = StateQueries(lambda *_: None, lambda *_: None)
         self.unary: dict[str, GuardedHandler] = {
             **kv.unary(self.member),
             **lease.unary(self.member, iter((0, 0, 77)).__next__),

@@ -3,14 +3,14 @@
 import pytest
 
 from kvorum.node.processes.generation import (
-    FIRST_WORD_LIMIT_S,
+    FIRST_MESSAGE_LIMIT_S,
     READY_BACK_OFF_S,
     UNREADY_MAX,
     Generation,
     GenerationState,
     Restarts,
 )
-from kvorum.runtime.lifeline import Word
+from kvorum.runtime.lifeline import ControlMessage
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 NAMES = ("apply", "raft", "watch", "front0")
@@ -19,7 +19,7 @@ NAMES = ("apply", "raft", "watch", "front0")
 def ready_generation(now_s: float = 0.0) -> Generation:
     generation = Generation(NAMES, now_s, 10.0)
     for name in NAMES:
-        generation.heard(name, Word.READY, "", now_s)
+        generation.heard(name, ControlMessage.READY, "", now_s)
     return generation
 
 
@@ -27,14 +27,14 @@ def test_it_is_ready_when_all_are() -> None:
     generation = Generation(NAMES, 0.0, 10.0)
     for name in NAMES:
         assert generation.state is GenerationState.STARTING
-        generation.heard(name, Word.READY, "", 0.5)
+        generation.heard(name, ControlMessage.READY, "", 0.5)
     assert generation.state is GenerationState.READY
 
 
 def test_silence_of_one_child_fails_it() -> None:
     generation = ready_generation()
     for name in NAMES[1:]:
-        generation.heard(name, Word.BEAT, "", 5.0)
+        generation.heard(name, ControlMessage.BEAT, "", 5.0)
     assert generation.next_check_s() == 10.0
     generation.check(9.9)
     assert generation.state is GenerationState.READY
@@ -58,25 +58,25 @@ def test_a_busy_child_is_not_hung(busy_until_s, fails_at_s) -> None:
 
 def test_a_first_word_may_take_longer() -> None:
     generation = Generation(("apply", "raft"), 0.0, 2.0)
-    generation.heard("raft", Word.BEAT, "", 1.0)
+    generation.heard("raft", ControlMessage.BEAT, "", 1.0)
     assert generation.next_check_s() == 3.0
-    while (now_s := generation.next_check_s()) is not None and now_s < FIRST_WORD_LIMIT_S:
-        generation.heard("raft", Word.BEAT, "", now_s)
+    while (now_s := generation.next_check_s()) is not None and now_s < FIRST_MESSAGE_LIMIT_S:
+        generation.heard("raft", ControlMessage.BEAT, "", now_s)
     assert generation.state is GenerationState.STARTING
-    generation.check(FIRST_WORD_LIMIT_S)
-    assert (generation.failed_child, generation.reason) == ("apply", f"silent for {FIRST_WORD_LIMIT_S:g} s")
+    generation.check(FIRST_MESSAGE_LIMIT_S)
+    assert (generation.failed_child, generation.reason) == ("apply", f"silent for {FIRST_MESSAGE_LIMIT_S:g} s")
 
 
 def test_a_long_operation_may_be_silent() -> None:
     generation = ready_generation()
-    generation.heard("raft", Word.LONG_BEGIN, "open the log", 1.0)
+    generation.heard("raft", ControlMessage.LONG_BEGIN, "open the log", 1.0)
     for name in NAMES:
         if name != "raft":
-            generation.heard(name, Word.BEAT, "", 100.0)
+            generation.heard(name, ControlMessage.BEAT, "", 100.0)
     generation.check(100.0)
     assert generation.state is GenerationState.READY
     assert generation.next_check_s() == 110.0
-    generation.heard("raft", Word.LONG_END, "", 101.0)
+    generation.heard("raft", ControlMessage.LONG_END, "", 101.0)
     assert generation.next_check_s() == 110.0
     generation.check(111.0)
     assert generation.failed_child == "apply"
@@ -85,7 +85,7 @@ def test_a_long_operation_may_be_silent() -> None:
 def test_with_all_in_long_operations_nothing_is_due() -> None:
     generation = ready_generation()
     for name in NAMES:
-        generation.heard(name, Word.LONG_BEGIN, "x", 1.0)
+        generation.heard(name, ControlMessage.LONG_BEGIN, "x", 1.0)
     assert generation.next_check_s() is None
 
 
@@ -102,7 +102,7 @@ def test_with_all_in_long_operations_nothing_is_due() -> None:
 def test_the_end_of_one_child_fails_it(last_error: str, status: int | None, reason: str) -> None:
     generation = ready_generation()
     if last_error:
-        generation.heard("watch", Word.FAILED, last_error, 1.0)
+        generation.heard("watch", ControlMessage.FAILED, last_error, 1.0)
         assert generation.state is GenerationState.READY
     generation.ended("watch", status)
     assert (generation.state, generation.failed_child, generation.reason) == (GenerationState.FAILED, "watch", reason)
@@ -118,14 +118,14 @@ def test_the_first_reason_counts() -> None:
 
 def test_finished_is_not_failed() -> None:
     generation = ready_generation()
-    generation.heard("raft", Word.FINISHED, "removed from the cluster", 1.0)
+    generation.heard("raft", ControlMessage.FINISHED, "removed from the cluster", 1.0)
     generation.ended("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.FINISHED, "removed from the cluster")
 
 
 def test_a_wish_for_another_generation_is_no_failure() -> None:
     generation = ready_generation()
-    generation.heard("raft", Word.RESTART, "a snapshot is to be installed", 1.0)
+    generation.heard("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
     generation.ended("raft", 0)
     assert (generation.state, generation.reason) == (GenerationState.RESTARTING, "a snapshot is to be installed")
 
@@ -133,13 +133,13 @@ def test_a_wish_for_another_generation_is_no_failure() -> None:
 def test_a_wish_after_a_failure_comes_too_late() -> None:
     generation = ready_generation()
     generation.ended("apply", -9)
-    generation.heard("raft", Word.RESTART, "a snapshot is to be installed", 1.0)
+    generation.heard("raft", ControlMessage.RESTART, "a snapshot is to be installed", 1.0)
     assert (generation.state, generation.failed_child) == (GenerationState.FAILED, "apply")
 
 
 def test_a_word_that_is_not_a_childs_is_a_bug() -> None:
     with pytest.raises(AssertionError):
-        ready_generation().heard("raft", Word.STOP, "", 1.0)
+        ready_generation().heard("raft", ControlMessage.STOP, "", 1.0)
 
 
 def test_generations_that_never_get_ready_end_the_member() -> None:

@@ -10,13 +10,13 @@ import pytest
 from kvorum.net.listeners import ListenFailed
 from kvorum.node.flags import Start, parse
 from kvorum.node.processes import listeners
-from kvorum.node.processes.child import Listener, Serves
+from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.urls import Url, parse_url
 from loadtest.harness.launcher import Port
 
 
 def bind(*texts: str, reuse_port: bool = False) -> list[Listener]:
-    bound = listeners.bind([(parse_url(text), Serves.ALL) for text in texts], reuse_port)
+    bound = listeners.bind([(parse_url(text), ListenerKind.ALL) for text in texts], reuse_port)
     listeners.listen(bound)
     return bound
 
@@ -88,8 +88,8 @@ def test_a_port_in_use(port: int) -> None:
 
 def test_nobody_is_let_in_before_the_member_listens(port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), Serves.ALL)], False)
-    bound += listeners.bind([(parse_url("unix://k"), Serves.ALL)], False)
+    bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.ALL)], False)
+    bound += listeners.bind([(parse_url("unix://k"), ListenerKind.ALL)], False)
     try:
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", port), timeout=5)
@@ -102,7 +102,7 @@ def test_nobody_is_let_in_before_the_member_listens(port: int, tmp_path: Path, m
 
 
 def test_members_are_let_in_by_raft(port: int) -> None:
-    bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), Serves.PEERS)], False)
+    bound = listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.PEERS)], False)
     try:
         listeners.listen(bound)
         with pytest.raises(ConnectionRefusedError):
@@ -112,7 +112,7 @@ def test_members_are_let_in_by_raft(port: int) -> None:
 
 
 def test_two_that_bind_before_either_listens(port: int) -> None:
-    first, second = (listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), Serves.ALL)], False) for _ in "12")
+    first, second = (listeners.bind([(parse_url(f"http://127.0.0.1:{port}"), ListenerKind.ALL)], False) for _ in "12")
     try:
         listeners.listen(first)
         with pytest.raises(ListenFailed, match="address already in use"):
@@ -125,7 +125,10 @@ def test_two_that_bind_before_either_listens(port: int) -> None:
 @pytest.mark.parametrize(("peers", "clients"), [("127.0.0.1", "localhost"), ("0.0.0.0", "127.0.0.1")])
 def test_one_port_for_members_and_clients(peers: str, clients: str, reuse_port: bool, port: int) -> None:
     """The kernel would let both bind it, and only one of them listen."""
-    places = [(parse_url(f"http://{peers}:{port}"), Serves.PEERS), (parse_url(f"http://{clients}:{port}"), Serves.ALL)]
+    places = [
+        (parse_url(f"http://{peers}:{port}"), ListenerKind.PEERS),
+        (parse_url(f"http://{clients}:{port}"), ListenerKind.ALL),
+    ]
     before = len(list(Path("/proc/self/fd").iterdir()))
     with pytest.raises(ListenFailed) as raised:
         listeners.bind(places, reuse_port)
@@ -190,7 +193,7 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.parametrize(
     ("arguments", "places"),
     [
-        ((), [("localhost:2380", Serves.PEERS), ("localhost:2379", Serves.ALL)]),
+        ((), [("localhost:2380", ListenerKind.PEERS), ("localhost:2379", ListenerKind.ALL)]),
         (
             (
                 "--listen-client-http-urls=http://127.0.0.1:1",
@@ -198,16 +201,16 @@ def test_a_file_that_is_no_socket_is_left_alone(tmp_path: Path, monkeypatch: pyt
                 "--listen-peer-urls=http://127.0.0.1:4,http://127.0.0.1:3",
             ),
             [
-                ("127.0.0.1:3", Serves.PEERS),
-                ("127.0.0.1:4", Serves.PEERS),
-                ("localhost:2379", Serves.GRPC),
-                ("127.0.0.1:1", Serves.HTTP),
-                ("127.0.0.1:2", Serves.METRICS),
+                ("127.0.0.1:3", ListenerKind.PEERS),
+                ("127.0.0.1:4", ListenerKind.PEERS),
+                ("localhost:2379", ListenerKind.GRPC),
+                ("127.0.0.1:1", ListenerKind.HTTP),
+                ("127.0.0.1:2", ListenerKind.METRICS),
             ],
         ),
     ],
 )
-def test_what_each_listener_serves(arguments: tuple[str, ...], places: list[tuple[str, Serves]]) -> None:
+def test_what_each_listener_serves(arguments: tuple[str, ...], places: list[tuple[str, ListenerKind]]) -> None:
     parsed = parse(["kvorum", *arguments], {}, lambda path: Path(path).read_bytes())
     assert isinstance(parsed, Start)
     assert listeners.wanted(parsed.config) == [(Url("http", host), serves) for host, serves in places]

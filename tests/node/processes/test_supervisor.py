@@ -14,11 +14,11 @@ import pytest
 
 from kvorum.node import datadir
 from kvorum.node.flags import Start, parse
-from kvorum.node.identity import MemberIdentity, founding_bytes
+from kvorum.node.identity import MemberIdentity, bootstrap_bytes
 from kvorum.node.initial_cluster import read_initial_cluster
 from kvorum.node.processes import generation
 from kvorum.node.processes.child import Role
-from kvorum.node.processes.supervisor import Ending, Supervisor
+from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start.first_start import founder
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -96,7 +96,7 @@ class TestStart:
         member.start(cluster, "--initial-advertise-peer-urls=http://127.0.0.1:1")
         identity = founder("m", read_initial_cluster(cluster.partition("=")[2]), "etcd-cluster")
         report = member.report("raft0")
-        assert bytes.fromhex(report["founding"]) == founding_bytes(identity)
+        assert bytes.fromhex(report["founding"]) == bootstrap_bytes(identity)
         assert report["member_id"] == identity.member_id
         assert report["remotes"] == [
             [first.id, list(first.peer_urls)] for first in identity.members if first.name == "b"
@@ -347,7 +347,7 @@ def test_a_signal_between_two_generations_ends_the_wait(tmp_path: Path, monkeypa
         entries=entries,
     )
     try:
-        assert supervisor.run() == Ending(signal.SIGTERM)
+        assert supervisor.run() == ExitStatus(signal.SIGTERM)
     finally:
         os.close(lock_fd)
     assert signal.getsignal(signal.SIGTERM) is handler
@@ -358,7 +358,7 @@ class TestInitialCheck:
     """MA34; in this process, with a check that only plays its part."""
 
     @pytest.fixture
-    def run(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Ending]:
+    def run(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], ExitStatus]:
         """Runs a member that has data, whose check is given an order, and whose processes end its work at once."""
         monkeypatch.setattr("kvorum.node.processes.supervisor.CHECK_ENTRY", "tests.node.children:check")
         parsed = parse(["kvorum", f"--data-dir={tmp_path}"], {}, lambda path: b"")
@@ -368,7 +368,7 @@ class TestInitialCheck:
             path.parent.mkdir(parents=True)
             path.touch()
 
-        def run(order: str) -> Ending:
+        def run(order: str) -> ExitStatus:
             (tmp_path / order).touch()
             lock_fd = datadir.lock(str(tmp_path))
             supervisor = Supervisor(
@@ -388,23 +388,23 @@ class TestInitialCheck:
 
         return run
 
-    def test_other_data_ends_the_start(self, run: Callable[[str], Ending], tmp_path: Path) -> None:
+    def test_other_data_ends_the_start(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
         with pytest.raises(StartFailed, match=r"^1 found data inconsistency with peers$"):
             run("differ-apply")
         assert not (tmp_path / "report-raft0").exists()
 
-    def test_so_does_data_that_cannot_be_read(self, run: Callable[[str], Ending]) -> None:
+    def test_so_does_data_that_cannot_be_read(self, run: Callable[[str], ExitStatus]) -> None:
         with pytest.raises(
             StartFailed, match=r"^1 failed to fetch hash \(RuntimeError: told to raise \(exited with 1\)\)$"
         ):
             run("raise-apply")
 
-    def test_a_signal_ends_the_check(self, run: Callable[[str], Ending], tmp_path: Path) -> None:
-        assert run("linger-apply") == Ending(signal.SIGTERM)
+    def test_a_signal_ends_the_check(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
+        assert run("linger-apply") == ExitStatus(signal.SIGTERM)
         assert not (tmp_path / "report-raft0").exists()
 
-    def test_the_same_data_starts(self, run: Callable[[str], Ending], tmp_path: Path) -> None:
-        assert run("finish-once-raft") == Ending(None)
+    def test_the_same_data_starts(self, run: Callable[[str], ExitStatus], tmp_path: Path) -> None:
+        assert run("finish-once-raft") == ExitStatus(None)
         assert (tmp_path / "report-raft0").exists()
 
 

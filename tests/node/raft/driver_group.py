@@ -23,7 +23,7 @@ from kvorum.node.links.frames import (
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.links.stats import Figures
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.core import EntryType, Message
@@ -103,7 +103,7 @@ class Wire:
         cut = self._network.cut
         return 0.0 if member in self.members and not {self._member, member} & cut else None
 
-    def figures(self) -> Figures:
+    def figures(self) -> MetricValues:
         return {}
 
 

@@ -10,7 +10,7 @@ from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.raft import batching, leadership, writer
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.cpu_pressure import CpuPressure
-from kvorum.node.raft.proposals import Held, Proposals
+from kvorum.node.raft.proposals import HeldBatch, Proposals
 from tests.node.apply.entries import MEMBER
 from tests.node.apply.shell import FRONT, MonotonicClock
 from tests.node.raft.driver_group import A, B, C, Group, data, proposal
@@ -119,14 +119,14 @@ def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
 def held(count, size_bytes=1):
     proposals = Proposals()
     if count:
-        proposals.hold(Held(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
+        proposals.hold(HeldBatch(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
     return proposals
 
 
 def committed(requests, *, is_cpu_short=True, earlier_origin=B):
     clock, call_later, wake = MonotonicClock(), Mock(), Mock()
     policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
-    policy.on_proposed(4, [Held(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
+    policy.on_proposed(4, [HeldBatch(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
     policy.on_proposed(5, list(held(requests)))
     clock.now_s += 1
     policy.on_commit(5, held(0))

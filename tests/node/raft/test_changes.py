@@ -11,7 +11,7 @@ from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.raft.changes import (
     HEALTHY_S,
-    Asked,
+    ChangeRequest,
     Conditions,
     Transfers,
     asked,
@@ -185,8 +185,8 @@ def test_a_frame_of_changes_is_read_one_by_one() -> None:
     ]
     frame = pack(Process.FRONT + 1, Kind.CHANGES, 0, b"".join(packed))
     assert list(asked(frame, HEADER_BYTES)) == [
-        Asked(Process.FRONT + 1, 40, ADD, bodies[0], packed[0]),
-        Asked(Process.FRONT + 1, 41, REMOVE, bodies[1], packed[1]),
+        ChangeRequest(Process.FRONT + 1, 40, ADD, bodies[0], packed[0]),
+        ChangeRequest(Process.FRONT + 1, 41, REMOVE, bodies[1], packed[1]),
     ]
     with pytest.raises(AssertionError):
         list(asked(pack_batch(Process.FRONT, ME, 7, 1, [pack_record(ADD, b"")] * 2)))
@@ -202,8 +202,8 @@ def test_MA24_M27_leadership_goes_from_the_leader_to_a_voter() -> None:
     assert transfer_refusal(ME, ME, ME, members) is None
 
 
-def ask(sequence: int) -> Asked:
-    return Asked(Process.FRONT, sequence, Op.MOVE_LEADER, b"", b"")
+def ask(sequence: int) -> ChangeRequest:
+    return ChangeRequest(Process.FRONT, sequence, Op.MOVE_LEADER, b"", b"")
 
 
 def test_MA24_MA25_a_transfer_ends_when_its_target_leads_or_at_its_deadline() -> None:

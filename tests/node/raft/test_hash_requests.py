@@ -11,7 +11,7 @@ from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import READ, REPLY, Op
-from kvorum.node.raft.hash_requests import ASKS_MAX, HashAsks
+from kvorum.node.raft.hash_requests import ASKS_MAX, HashRequests
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from tests.node.links.waiting import wait_for
 
@@ -22,7 +22,7 @@ class Pair:
     def __init__(self, run_dir: str) -> None:
         self.raft = Links(run_dir, Process.RAFT, [Process.APPLY])
         self.apply = Links(run_dir, Process.APPLY, [Process.RAFT])
-        self.asks = HashAsks(self.raft)
+        self.asks = HashRequests(self.raft)
         self.told: list[PeerHash | Status] = []
 
     def ask(self, revision: int) -> None:

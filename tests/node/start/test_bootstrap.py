@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.node.datadir import DataDirError, prepare
 from kvorum.node.identity import MemberIdentity, read_identity
-from kvorum.node.start.bootstrap import FOUNDER, JOINER, Outside, Patience, identify
+from kvorum.node.start.bootstrap import FOUNDER, JOINER, RemoteLookups, RemoteOptions, identify
 from kvorum.node.start.first_start import founder
 from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.runtime.exit import StartFailed
@@ -39,7 +39,7 @@ class Place:
     def __init__(self, directory: Path) -> None:
         self.data_dir = directory
         self.remote: RemoteCluster | None = None
-        self.asked: list[tuple[list[str], Patience]] = []
+        self.asked: list[tuple[list[str], RemoteOptions]] = []
         self.lines: list[dict[str, str]] = []
         self._log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         prepare(str(directory), "", self._log)
@@ -48,7 +48,7 @@ class Place:
         self.asked.clear()
         self.lines.clear()
         parsed = config("--name=a", f"--data-dir={self.data_dir}", *flags)
-        return identify(parsed, Outside(self._ask, self._resolve, self._discover), self._log)
+        return identify(parsed, RemoteLookups(self._ask, self._resolve, self._discover), self._log)
 
     def refusal(self, *flags: str) -> str:
         with pytest.raises(StartFailed) as raised:
@@ -62,7 +62,7 @@ class Place:
     def stored(self) -> MemberIdentity | None:
         return read_identity(str(self.data_dir))
 
-    def _ask(self, urls: Sequence[str], patience: Patience) -> RemoteCluster | None:
+    def _ask(self, urls: Sequence[str], patience: RemoteOptions) -> RemoteCluster | None:
         self.asked.append((list(urls), patience))
         return self.remote
 

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from kvorum.node.apply.event_feed import Feed
+from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService, WatchStream
@@ -206,7 +206,7 @@ class World:
         self.clock.after_each = self.run
         self.store = Store()
         self.with_users = False
-        self.feed = Feed(self.store.history, lambda: self.with_users)
+        self.feed = EventFeed(self.store.history, lambda: self.with_users)
         self.events_link = Link(window_bytes)
         self.asks: deque[bytes] = deque()
         self.registry = Registry(self.asks.append, ring_bytes)

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from kvorum.node.links.events import (
     Gap,
     History,
-    HistoryAsk,
+    HistoryRequest,
     Marker,
-    MarkerAsk,
+    MarkerRequest,
     Revision,
     decode,
     decode_ask,
@@ -73,9 +73,9 @@ def test_events(
 @settings(max_examples=100, deadline=None)
 @given(
     st.one_of(
-        st.builds(MarkerAsk, numbers, st.booleans(), st.booleans()),
+        st.builds(MarkerRequest, numbers, st.booleans(), st.booleans()),
         st.builds(
-            HistoryAsk,
+            HistoryRequest,
             numbers,
             numbers,
             st.integers(0, 2**32 - 1),
@@ -85,7 +85,7 @@ def test_events(
         ),
     )
 )
-def test_asks(ask: MarkerAsk | HistoryAsk) -> None:
+def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
     assert decode_ask(b"..." + encode_ask(ask), 3) == ask
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.event_feed import Feed
-from kvorum.node.links.events import Gap, History, HistoryAsk, Marker, MarkerAsk, Revision, decode, encode_ask
+from kvorum.node.apply.event_feed import EventFeed
+from kvorum.node.links.events import Gap, History, HistoryRequest, Marker, MarkerRequest, Revision, decode, encode_ask
 from tests.node.watch.store import Store
 
 
@@ -15,8 +15,8 @@ def store() -> Store:
 
 
 @pytest.fixture
-def feed(store: Store) -> Feed:
-    return Feed(store.history)
+def feed(store: Store) -> EventFeed:
+    return EventFeed(store.history)
 
 
 def items(payload: bytes | None) -> list[object]:
@@ -30,25 +30,25 @@ def items(payload: bytes | None) -> list[object]:
     return found
 
 
-def take(feed: Feed, store: Store, is_open: bool = True) -> list[object]:
+def take(feed: EventFeed, store: Store, is_open: bool = True) -> list[object]:
     return items(feed.take(is_open, store.revision, store.compacted))
 
 
-def put(feed: Feed, store: Store, with_prev: bool = True) -> None:
+def put(feed: EventFeed, store: Store, with_prev: bool = True) -> None:
     feed.on_revisions([store.txn([(b"k", b"v")])], with_prev)
 
 
-def ask_marker(feed: Feed, number: int, events: bool = True, prev: bool = False) -> None:
-    feed.on_ask(encode_ask(MarkerAsk(number, events, prev)), 0)
+def ask_marker(feed: EventFeed, number: int, events: bool = True, prev: bool = False) -> None:
+    feed.on_ask(encode_ask(MarkerRequest(number, events, prev)), 0)
 
 
-def test_nobody_asked_nothing_is_sent(feed: Feed, store: Store) -> None:
+def test_nobody_asked_nothing_is_sent(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     assert feed.take(True, store.revision, store.compacted) is None
     assert not feed.wants_events and feed.pending_bytes == 0
 
 
-def test_events_begin_after_the_marker(feed: Feed, store: Store) -> None:
+def test_events_begin_after_the_marker(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     ask_marker(feed, 1)
     assert take(feed, store) == [Marker(1, 2, -1)]
@@ -59,7 +59,7 @@ def test_events_begin_after_the_marker(feed: Feed, store: Store) -> None:
     assert feed.pending_bytes == 0
 
 
-def test_events_of_the_turn_come_before_its_marker(feed: Feed, store: Store) -> None:
+def test_events_of_the_turn_come_before_its_marker(feed: EventFeed, store: Store) -> None:
     ask_marker(feed, 1)
     take(feed, store)
     put(feed, store)
@@ -67,7 +67,7 @@ def test_events_of_the_turn_come_before_its_marker(feed: Feed, store: Store) -> 
     assert take(feed, store) == [(2, [False]), Marker(2, 2, -1)]
 
 
-def test_previous_values_are_sent_when_wanted(feed: Feed, store: Store) -> None:
+def test_previous_values_are_sent_when_wanted(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     ask_marker(feed, 1, prev=True)
     take(feed, store)
@@ -79,7 +79,7 @@ def test_previous_values_are_sent_when_wanted(feed: Feed, store: Store) -> None:
     assert take(feed, store) == [(4, [False])]
 
 
-def test_a_marker_may_end_the_events(feed: Feed, store: Store) -> None:
+def test_a_marker_may_end_the_events(feed: EventFeed, store: Store) -> None:
     ask_marker(feed, 1)
     take(feed, store)
     ask_marker(feed, 2, events=False)
@@ -88,7 +88,7 @@ def test_a_marker_may_end_the_events(feed: Feed, store: Store) -> None:
     assert take(feed, store) == []
 
 
-def test_without_credit_events_become_a_gap_and_asks_wait(feed: Feed, store: Store) -> None:
+def test_without_credit_events_become_a_gap_and_asks_wait(feed: EventFeed, store: Store) -> None:
     ask_marker(feed, 1)
     take(feed, store)
     put(feed, store)
@@ -105,7 +105,7 @@ def test_without_credit_events_become_a_gap_and_asks_wait(feed: Feed, store: Sto
     assert feed.gaps == 1
 
 
-def test_what_was_executed_without_previous_values_is_a_gap_when_they_are_wanted(feed: Feed, store: Store) -> None:
+def test_what_was_executed_without_previous_values_is_a_gap_when_they_are_wanted(feed: EventFeed, store: Store) -> None:
     ask_marker(feed, 1, prev=True)
     take(feed, store)
     put(feed, store, with_prev=False)
@@ -115,7 +115,7 @@ def test_what_was_executed_without_previous_values_is_a_gap_when_they_are_wanted
     assert take(feed, store) == [Gap(2, 3), (4, [True])]
 
 
-def test_what_was_executed_unseen_is_a_gap(feed: Feed, store: Store) -> None:
+def test_what_was_executed_unseen_is_a_gap(feed: EventFeed, store: Store) -> None:
     ask_marker(feed, 1)
     take(feed, store)
     store.txn([(b"k", b"v")])
@@ -123,10 +123,10 @@ def test_what_was_executed_unseen_is_a_gap(feed: Feed, store: Store) -> None:
     assert take(feed, store) == [Gap(1, 2), (3, [False])]
 
 
-def test_one_slice_of_history_is_read_at_a_time(feed: Feed, store: Store) -> None:
+def test_one_slice_of_history_is_read_at_a_time(feed: EventFeed, store: Store) -> None:
     for _ in range(5):
         put(feed, store)
-    feed.on_ask(encode_ask(HistoryAsk(1, 3, 1 << 20, 2, False, None)), 0)
+    feed.on_ask(encode_ask(HistoryRequest(1, 3, 1 << 20, 2, False, None)), 0)
     ask_marker(feed, 2)
     (history,) = take(feed, store)
     assert isinstance(history, History)
@@ -146,20 +146,20 @@ def test_one_slice_of_history_is_read_at_a_time(feed: Feed, store: Store) -> Non
     ],
 )
 def test_history_is_asked_for_ranges(
-    feed: Feed, store: Store, ranges: tuple[tuple[bytes, bytes], ...] | None, wanted: list[bytes]
+    feed: EventFeed, store: Store, ranges: tuple[tuple[bytes, bytes], ...] | None, wanted: list[bytes]
 ) -> None:
     store.txn([(key, b"v") for key in (b"a", b"aa", b"b", b"c")])
-    feed.on_ask(encode_ask(HistoryAsk(1, 2, 1 << 20, 10, True, ranges)), 0)
+    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1 << 20, 10, True, ranges)), 0)
     (history,) = take(feed, store)
     assert isinstance(history, History)
     assert [change[1] for _, changes in history.revisions for change in changes] == wanted
 
 
-def test_compacted_history_is_refused(feed: Feed, store: Store) -> None:
+def test_compacted_history_is_refused(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     put(feed, store)
     store.compacted = 3
-    feed.on_ask(encode_ask(HistoryAsk(1, 2, 1 << 20, 10, False, None)), 0)
+    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1 << 20, 10, False, None)), 0)
     (history,) = take(feed, store)
     assert isinstance(history, History) and history.refused
     assert (history.compacted, history.revisions) == (3, [])
@@ -169,13 +169,13 @@ def test_another_error_is_not_hidden(store: Store) -> None:
     def history(*_: object, **__: object) -> None:
         raise ApiError(errors.CORRUPT)
 
-    feed = Feed(history)  # type: ignore[arg-type]  # it never returns
-    feed.on_ask(encode_ask(HistoryAsk(1, 2, 1, 1, False, None)), 0)
+    feed = EventFeed(history)  # type: ignore[arg-type]  # it never returns
+    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1, 1, False, None)), 0)
     with pytest.raises(ApiError, match="corrupt"):
         take(feed, store)
 
 
-def test_asks_are_bounded(feed: Feed) -> None:
+def test_asks_are_bounded(feed: EventFeed) -> None:
     ask_marker(feed, 1)
     ask_marker(feed, 2)
     with pytest.raises(AssertionError, match="too many asks"):

@@ -12,13 +12,13 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from kvorum.node.links.events import MarkerAsk, decode_ask, encode_marker, encode_revision
+from kvorum.node.links.events import MarkerRequest, decode_ask, encode_marker, encode_revision
 from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.watches import Create, WatchDelivery, encode_create
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch import process
-from kvorum.runtime.lifeline import Lifeline, Word, encode
+from kvorum.runtime.lifeline import ControlMessage, Lifeline, encode
 
 DEADLINE_S = 10.0
 
@@ -46,7 +46,7 @@ class Member:
 
     def close(self) -> None:
         if self.thread.is_alive():
-            self.supervisor.send(encode(Word.STOP))
+            self.supervisor.send(encode(ControlMessage.STOP))
             self.thread.join(DEADLINE_S)
         assert not self.thread.is_alive()
         self.apply.close()
@@ -88,7 +88,7 @@ def test_an_event_passes_through(member: Member) -> None:
     (frame,) = wait(member.apply.receive_control)
     assert frame.kind == Kind.WATCH_ASK
     ask = decode_ask(frame.data, HEADER_BYTES)
-    assert isinstance(ask, MarkerAsk)
+    assert isinstance(ask, MarkerRequest)
     assert member.apply.outlet(Process.WATCH, Kind.EVENTS).open(), "watch gives credit before it asks"
     member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(ask.ask, 5, -1))
     assert items(wait(member.front.receive)) == [WatchDelivery.ANSWERED]
@@ -111,7 +111,7 @@ def test_an_event_passes_through(member: Member) -> None:
 
 
 def test_it_stops_when_told(member: Member) -> None:
-    member.supervisor.send(encode(Word.STOP))
+    member.supervisor.send(encode(ControlMessage.STOP))
     member.thread.join(DEADLINE_S)
     assert not member.thread.is_alive() and not member.errors
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.node.links.events import HistoryAsk, MarkerAsk, decode_ask
+from kvorum.node.links.events import HistoryRequest, MarkerRequest, decode_ask
 from kvorum.node.watch import catchup
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import LINGER_S, MAX_RANGES
@@ -12,7 +12,7 @@ from kvorum.node.watch.watcher import Phase
 from tests.node.watch.assembly import Client, World
 
 
-def asks(world: World) -> list[MarkerAsk | HistoryAsk]:
+def asks(world: World) -> list[MarkerRequest | HistoryRequest]:
     return [decode_ask(ask) for ask in world.asks]
 
 
@@ -35,7 +35,7 @@ def test_the_creates_of_a_turn_share_a_marker_and_one_is_under_way_at_a_time() -
     client.create(prev_kv=True)
     world.step_front()
     world.step_watch()
-    assert asks(world) == [MarkerAsk(1, True, True)]
+    assert asks(world) == [MarkerRequest(1, True, True)]
     client.create()
     client.progress()
     world.step_front()
@@ -143,7 +143,7 @@ def test_with_many_ranges_behind_all_keys_are_asked_for() -> None:
         world.step_apply()
         world.step_watch()
         (ask,) = asks(world)
-        assert isinstance(ask, HistoryAsk)
+        assert isinstance(ask, HistoryRequest)
         assert (ask.ranges is None) is (count > MAX_RANGES)
         world.run()
         for number in range(count):

@@ -7,7 +7,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import Way
+from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code
 from kvorum.methods import (
     CAMPAIGN,
@@ -37,7 +37,7 @@ from kvorum.pb.rpc_pb2 import (
     ResponseHeader,
 )
 from kvorum.proxy.cache.invalidation import (
-    Learner,
+    Invalidator,
     header_revision,
     is_serializable,
     linearizable,
@@ -45,7 +45,7 @@ from kvorum.proxy.cache.invalidation import (
     serializable,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
-from kvorum.proxy.cache.reads import CachedReads, LearningUpstream
+from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import LargeReads
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -119,9 +119,9 @@ class Connection(Sink):
 class Proxy:
     def __init__(self, *, ordered: bool = False) -> None:
         self.cache = RangeCache()
-        self.learner = Learner(self.cache)
+        self.learner = Invalidator(self.cache)
         self.upstream = Upstream()
-        self.way = LearningUpstream(cast(Way, self.upstream), self.learner)
+        self.way = InvalidatingUpstream(cast(Transport, self.upstream), self.learner)
         self.caller = Caller("", False, (), None, None)
         self.refuse: errors.Status | None = None
         clock = Clock()

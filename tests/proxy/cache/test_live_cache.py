@@ -26,11 +26,11 @@ from tests.servers import start_proxy
 
 
 @pytest.fixture
-def figures(proxy: Server) -> "Figures":
-    return Figures(proxy)
+def figures(proxy: Server) -> "MetricValues":
+    return MetricValues(proxy)
 
 
-class Figures:
+class MetricValues:
     """Hits and misses since the last look."""
 
     def __init__(self, proxy: Server) -> None:
@@ -59,7 +59,7 @@ def read(api: Api, key: bytes, *, serializable: bool = True, range_end: bytes = 
     return [kv.value for kv in api(RangeRequest(key=key, range_end=range_end, serializable=serializable)).kvs]
 
 
-def test_hits_refreshes_and_own_writes(api: Api, elsewhere: Api, figures: Figures) -> None:
+def test_hits_refreshes_and_own_writes(api: Api, elsewhere: Api, figures: MetricValues) -> None:
     key, prefix, end = b"cache/hits/a", b"cache/hits/", b"cache/hits0"
     api(PutRequest(key=key, value=b"1"))
     assert read(api, key) == read(api, key) == read(api, key) == [b"1"]

@@ -28,9 +28,9 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
     WatchResponse,
 )
-from kvorum.proxy.cache.invalidation import Learner
+from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
-from kvorum.proxy.cache.shared import REGION_BYTES, Shared
+from kvorum.proxy.cache.shared import REGION_BYTES, SharedInvalidations
 from kvorum.ranges import covers
 
 KEYS = (b"a", b"a/1", b"a/2", b"a/2/x", b"b", b"b/1", b"c")
@@ -50,7 +50,7 @@ class Answer:
     is_for_all: bool
     message: bytes
     reply: bytes
-    learner: Learner
+    learner: Invalidator
 
 
 class Cached(RuleBasedStateMachine):
@@ -59,8 +59,8 @@ class Cached(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         regions = [memoryview(bytearray(REGION_BYTES)).cast("Q") for _ in range(self.WORKERS)]
-        shares = [Shared(regions, index) if self.WORKERS > 1 else None for index in range(self.WORKERS)]
-        self.learners = [Learner(RangeCache(BOUND_BYTES, shared)) for shared in shares]
+        shares = [SharedInvalidations(regions, index) if self.WORKERS > 1 else None for index in range(self.WORKERS)]
+        self.learners = [Invalidator(RangeCache(BOUND_BYTES, shared)) for shared in shares]
         self.learner = self.learners[0]
         self.now = 0.0
         self.revision = 1
@@ -68,14 +68,14 @@ class Cached(RuleBasedStateMachine):
         self.history: dict[bytes, list[tuple[int, KeyValue | None]]] = {key: [] for key in KEYS}
         self.shown = dict.fromkeys(KEYS, 0)
         """The state of which revision has been shown of each key."""
-        self.under_way: list[Answer] = []
+        self.in_flight: list[Answer] = []
 
     @property
     def cache(self) -> RangeCache:
         return self.learner.cache
 
     @property
-    def teacher(self) -> Learner:
+    def teacher(self) -> Invalidator:
         """The worker that writes, watches and most other reads go through: the other one, if there is one."""
         return self.learners[-1]
 
@@ -179,9 +179,9 @@ class Cached(RuleBasedStateMachine):
             self.learner.on_failure(KV + "Range", message, *errors.COMPACTED)
             return
         revision = max(self.revision - lag, 1, asked.revision) if serializable else self.revision
-        self.under_way.append(Answer(is_for_all, message, self.read(asked, revision).SerializeToString(), learner))
+        self.in_flight.append(Answer(is_for_all, message, self.read(asked, revision).SerializeToString(), learner))
         if at_once:
-            self.answer(len(self.under_way) - 1)
+            self.answer(len(self.in_flight) - 1)
 
     @rule(first=st.integers(0, 20))
     def answer_late(self, first: int) -> None:
@@ -189,8 +189,8 @@ class Cached(RuleBasedStateMachine):
 
     def answer(self, first: int) -> None:
         """One of the replies under way arrives: also not in order."""
-        if self.under_way:
-            arrived = self.under_way.pop(first % len(self.under_way))
+        if self.in_flight:
+            arrived = self.in_flight.pop(first % len(self.in_flight))
             asked = RangeRequest.FromString(arrived.message)
             if not asked.revision:
                 self.show(RangeResponse.FromString(arrived.reply), asked.key, asked.range_end)

@@ -14,7 +14,7 @@ from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.rpc_pb2 import PutResponse, RangeRequest, RangeResponse
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays, pass_through
-from kvorum.proxy.http.console import ConsoleHttp, Use
+from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
@@ -67,10 +67,10 @@ class Front:
             unary=unary_for_json(unary, self.now),
             streams=streams_for_json(Relays(self.member, self.callers).of((OBSERVE,)), self.now),
             call_later=self.clock.call_later,
-            run_aside=run_inline,
+            run_in_thread=run_inline,
             message_bytes=1000,
         )
-        use = Use(self.callers, unary[RANGE], self.figures, asyncio.run, self.now)
+        use = UsageEndpoint(self.callers, unary[RANGE], self.figures, asyncio.run, self.now)
         self.http = ConsoleHttp(Pages(), gateway, use, has_tenants=bool(file))
 
     def now(self):

@@ -8,10 +8,10 @@ from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import RangeResponse
 from kvorum.proxy.namespaces.calls import strip_range
 from kvorum.proxy.namespaces.namespace import Namespace
-from kvorum.proxy.namespaces.range_chunks import ReplyPieces
-from kvorum.proxy.namespaces.response_filter import Passage
+from kvorum.proxy.namespaces.range_chunks import RangeChunks
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
 
-PASSAGE = Passage(Namespace(b"a/"), strip_range)
+PASSAGE = ResponseFilter(Namespace(b"a/"), strip_range)
 
 
 def reply(seed: int) -> bytes:
@@ -21,7 +21,7 @@ def reply(seed: int) -> bytes:
 
 
 def in_pieces(message: bytes, frame_bytes: int) -> list[bytes]:
-    pieces = ReplyPieces(PASSAGE)
+    pieces = RangeChunks(PASSAGE)
     for at in range(0, len(message), frame_bytes):
         pieces.feed(message[at : at + frame_bytes])
     return pieces.finish()

@@ -15,7 +15,7 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.proxy.tenants.leases import ROUND_S, LeaseChecks
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.shared_usage import Shares
+from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S
 from kvorum.wire.calls import UnaryDone
@@ -38,7 +38,7 @@ def clock() -> Clock:
 
 @pytest.fixture
 def workers(tmp_path: Path, clock: Clock) -> Iterator[Workers]:
-    opened = [Shares(str(tmp_path / "tenants"), index, 2) for index in range(2)]
+    opened = [SharedUsage(str(tmp_path / "tenants"), index, 2) for index in range(2)]
     yield lambda **limits: [Tenant(entry(**limits), clock.time, shares.row("a")) for shares in opened]
     for shares in opened:
         shares.close()

@@ -10,7 +10,7 @@ from kvorum.errors import ApiError, Status
 from kvorum.methods import AUTH_STATUS, RANGE, USER_GET
 from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
 from kvorum.proxy.callers import NO_TENANT, Caller, Callers
-from kvorum.proxy.namespaces.response_filter import Later
+from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
@@ -107,7 +107,7 @@ def test_the_default_is_for_everybody_else() -> None:
 def test_a_token_that_is_not_known_makes_nobody_the_default() -> None:
     door = Door(FILE + DEFAULT)
     outcome: list[Status | None] = []
-    with pytest.raises(Later) as raised:
+    with pytest.raises(AdmissionPending) as raised:
         door.caller(token="stranger")
     raised.value.join(outcome.append, 0)
     door.upstream.refuse(AUTH_STATUS, *errors.INVALID_AUTH_TOKEN)
@@ -117,7 +117,7 @@ def test_a_token_that_is_not_known_makes_nobody_the_default() -> None:
 def test_a_token_that_came_another_way_is_tried_with_the_file_s_users() -> None:
     door = Door()
     outcome: list[Status | None] = []
-    with pytest.raises(Later) as raised:
+    with pytest.raises(AdmissionPending) as raised:
         door.caller(token="simple.7")
     raised.value.join(outcome.append, 0)
     door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))
@@ -135,7 +135,7 @@ def test_where_no_user_is_named_tokens_do_not_matter() -> None:
 def test_a_json_web_token_waits_for_the_cluster_s_word() -> None:
     door = Door()
     outcome: list[Status | None] = []
-    with pytest.raises(Later) as raised:
+    with pytest.raises(AdmissionPending) as raised:
         door.caller(token=JWT)
     raised.value.join(outcome.append, 0)
     door.upstream.answer(AUTH_STATUS, AuthStatusResponse(enabled=True))

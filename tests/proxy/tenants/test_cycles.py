@@ -4,7 +4,7 @@ import gc
 
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest
-from kvorum.proxy.namespaces.response_filter import Later
+from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.tenant import Tenant
 
@@ -36,7 +36,7 @@ def test_admitted_refused_and_waiting_calls() -> None:
                 tenant.enter(KV + path, message)
             except ApiError as error:
                 refused += error.status.code != 0
-            except Later as later:
+            except AdmissionPending as later:
                 refused += later.join is not None
         assert refused == 3
 

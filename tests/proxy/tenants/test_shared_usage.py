@@ -8,19 +8,19 @@ import pytest
 from kvorum.errors import ApiError, Code
 from kvorum.methods import RANGE
 from kvorum.proxy.tenants.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants.shared_usage import ROWS, Shares
+from kvorum.proxy.tenants.shared_usage import ROWS, SharedUsage
 from kvorum.proxy.tenants.tenant import Tenant
 
 
 @pytest.fixture
-def workers(tmp_path: Path) -> Iterator[list[Shares]]:
-    opened = [Shares(str(tmp_path / "tenants"), index, 3) for index in range(3)]
+def workers(tmp_path: Path) -> Iterator[list[SharedUsage]]:
+    opened = [SharedUsage(str(tmp_path / "tenants"), index, 3) for index in range(3)]
     yield opened
     for shares in opened:
         shares.close()
 
 
-def test_a_worker_s_requests_are_taken_once_by_each_other(workers: list[Shares]) -> None:
+def test_a_worker_s_requests_are_taken_once_by_each_other(workers: list[SharedUsage]) -> None:
     one, two, three = [shares.row("alpha") for shares in workers]
     one.add_request()
     one.add_request()
@@ -29,14 +29,14 @@ def test_a_worker_s_requests_are_taken_once_by_each_other(workers: list[Shares])
     assert [row.take_others() for row in (one, two, three)] == [0, 0, 0]
 
 
-def test_watches_are_those_of_all(workers: list[Shares]) -> None:
+def test_watches_are_those_of_all(workers: list[SharedUsage]) -> None:
     rows = [shares.row("alpha") for shares in workers]
     for row, count in zip(rows, (5, 7, -2), strict=True):
         row.add_watches(count)
     assert [row.watches for row in rows] == [10, 10, 10]
 
 
-def test_tenants_have_rows_of_their_own(workers: list[Shares]) -> None:
+def test_tenants_have_rows_of_their_own(workers: list[SharedUsage]) -> None:
     names = [f"tenant-{number}" for number in range(2000)]
     for number, name in enumerate(names):
         workers[number % 3].row(name).add_watches(number + 1)
@@ -44,12 +44,12 @@ def test_tenants_have_rows_of_their_own(workers: list[Shares]) -> None:
     assert len(names) < ROWS
 
 
-def test_the_watches_of_a_worker_that_died_are_gone(workers: list[Shares], tmp_path: Path) -> None:
+def test_the_watches_of_a_worker_that_died_are_gone(workers: list[SharedUsage], tmp_path: Path) -> None:
     one, two, _ = [shares.row("alpha") for shares in workers]
     one.add_watches(3)
     two.add_watches(4)
     two.add_request()
-    again = Shares(str(tmp_path / "tenants"), 1, 3)
+    again = SharedUsage(str(tmp_path / "tenants"), 1, 3)
     try:
         assert one.watches == 3
         assert one.take_others() == 1
@@ -59,7 +59,7 @@ def test_the_watches_of_a_worker_that_died_are_gone(workers: list[Shares], tmp_p
         again.close()
 
 
-def test_limits_hold_for_all_workers_together(workers: list[Shares]) -> None:
+def test_limits_hold_for_all_workers_together(workers: list[SharedUsage]) -> None:
     entry = TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(requests_per_second=10, watches=4))
     now = 0.0
     tenants = [Tenant(entry, lambda: now, shares.row("a")) for shares in workers]

@@ -18,11 +18,19 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvorum.proxy.namespaces.response_filter import Later, Passage
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.tenants import tenant as tenant_module
 from kvorum.proxy.tenants.namespaces_file import Limits, NamespacesFile, Reader, TenantEntry
 from kvorum.proxy.tenants.tenants import Tenants
-from kvorum.proxy.tenants.tracking import FIRST_PAGE_KEYS, LOOK_PAUSE_S, LOOK_S, PROGRESS_S, RETRY_S, TICK_S, Tracking
+from kvorum.proxy.tenants.tracking import (
+    FIRST_PAGE_KEYS,
+    LOOK_PAUSE_S,
+    LOOK_S,
+    PROGRESS_S,
+    RETRY_S,
+    TICK_S,
+    UsageTracker,
+)
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from tests.fakes import Clock
 from tests.proxy.fakes import FakeStream, FakeUpstream
@@ -37,7 +45,9 @@ class Followed:
     def __init__(self, *, keys: int | None = 2, size: int | None = None, reader: Reader | None = None) -> None:
         self.upstream = FakeUpstream()
         self.clock = Clock()
-        self.tracking = Tracking(self.upstream, call_later=self.clock.call_later, now=self.clock.time, logger=LOGGER)
+        self.tracking = UsageTracker(
+            self.upstream, call_later=self.clock.call_later, now=self.clock.time, logger=LOGGER
+        )
         self.tenants = Tenants(self.clock.time)
         self.file = NamespacesFile(
             (TenantEntry(name="a", namespace=b"a/", default=True, limits=Limits(keys=keys, bytes=size)),), reader
@@ -84,7 +94,7 @@ class Followed:
         self.read(keys, revision)
         return self.create()
 
-    def put(self, key: bytes) -> Passage | None:
+    def put(self, key: bytes) -> ResponseFilter | None:
         _, passage = self.tenant.enter(PUT, PutRequest(key=key).SerializeToString())
         return passage
 
@@ -100,7 +110,7 @@ class Followed:
                     status = error.status
             outcome.append(status)
 
-        with pytest.raises(Later) as raised:
+        with pytest.raises(AdmissionPending) as raised:
             self.put(key)
         raised.value.join(retry, 0)
         return outcome

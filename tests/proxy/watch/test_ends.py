@@ -19,7 +19,7 @@ from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import refusal_text
 from kvorum.proxy.watch.stream import WatchStream
-from kvorum.proxy.watch.upstream_stream import Line
+from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
 from tests.fakes import Head
 from tests.proxy.watch.assembly import ProxyClient, ProxyWorld
 from tests.proxy.watch.test_coalescing import opened, revisions
@@ -283,7 +283,7 @@ def test_nothing_that_has_ended_waits_for_the_collector_of_cycles() -> None:
         lone.create(start_revision=past)
         world.settle()
         objects = [*_objects_of(world)]
-        assert {type(one) for one in objects} == {WatchSession, Line, Group, WatchStream}
+        assert {type(one) for one in objects} == {WatchSession, UpstreamWatchStream, Group, WatchStream}
         for one in (client, lone):
             assert one.handler is not None
             one.handler.on_cancel(None)

@@ -13,7 +13,7 @@ from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.session import REFRESH_S
 from kvorum.proxy.watch.spec import Spec
-from kvorum.proxy.watch.upstream_stream import MOST_OPEN_REQUESTS, Line, UpstreamStream, UpstreamWatch
+from kvorum.proxy.watch.upstream_stream import MOST_OPEN_REQUESTS, UpstreamStream, UpstreamWatch, UpstreamWatchStream
 from kvorum.wire.grpc import Metadata
 from tests.proxy.watch.assembly import ProxyWorld
 from tests.proxy.watch.test_coalescing import opened, revisions
@@ -202,12 +202,12 @@ class Owner:
     def __init__(self) -> None:
         self.covered: list[int] = []
 
-    def on_line_message(self, line: Line) -> None: ...
+    def on_line_message(self, line: UpstreamWatchStream) -> None: ...
 
-    def on_line_progress(self, line: Line, covered: int, revision: int, header: bytes) -> None:
+    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         self.covered.append(covered)
 
-    def on_line_lost(self, line: Line, code: int, text: str) -> None: ...
+    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None: ...
 
 
 class Progressing(Group):
@@ -222,7 +222,7 @@ class Progressing(Group):
 def test_WP5_a_progress_reply_that_overtakes_is_not_taken_for_a_later_watch() -> None:
     """A member's replies to creates and to progress requests may come in another order than they were made in."""
     owner = Owner()
-    line = Line(owner, lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     group = Progressing(cast("object", None), Spec(b"k", b"", 0, None))  # type: ignore[arg-type]  # asks for nothing
     group.advanced = 0
@@ -242,7 +242,7 @@ def test_WP5_a_progress_reply_that_overtakes_is_not_taken_for_a_later_watch() ->
 
 def test_WP5_a_late_progress_reply_is_not_taken_for_that_to_the_next_request() -> None:
     owner = Owner()
-    line = Line(owner, lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     line.ask_progress()
@@ -257,7 +257,7 @@ def test_WP5_a_late_progress_reply_is_not_taken_for_that_to_the_next_request() -
 
 def test_a_member_that_drops_progress_requests_is_understood_soon_after() -> None:
     owner = Owner()
-    line = Line(owner, lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     for _ in range(100):
         line.ask_progress()
@@ -267,7 +267,7 @@ def test_a_member_that_drops_progress_requests_is_understood_soon_after() -> Non
 
 def test_a_progress_reply_that_nobody_asked_for_means_nothing() -> None:
     owner = Owner()
-    line = Line(owner, lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(owner, lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     line.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
     assert owner.covered == []
@@ -277,10 +277,10 @@ def test_the_end_of_a_stream_is_told_once() -> None:
     lost: list[int] = []
 
     class Counting(Owner):
-        def on_line_lost(self, line: Line, code: int, text: str) -> None:
+        def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
             lost.append(code)
 
-    line = Line(Counting(), lambda _: cast(UpstreamStream, PatientStream()))
+    line = UpstreamWatchStream(Counting(), lambda _: cast(UpstreamStream, PatientStream()))
     line.open()
     none: Metadata = {}
     line.on_end(14, "", none)

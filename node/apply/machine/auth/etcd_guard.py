@@ -11,8 +11,8 @@ from typing import Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth.guard import Attached, Guard
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.guard import Authorizer, LeaseKeys
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.check import has_put
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
@@ -20,10 +20,10 @@ from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
 _LOOKED_AT_BEFORE: Final = frozenset({Op.LEASE_GRANT, Op.COMPACT, Op.ALARM})
 
 
-class EtcdGuard(Guard):
+class EtcdAuthorizer(Authorizer):
     """`is_lax` while the log goes on as releases up to 3.5 executed it."""
 
-    def __init__(self, users: Users, leases: Attached, alarms: Alarms) -> None:
+    def __init__(self, users: AuthStore, leases: LeaseKeys, alarms: Alarms) -> None:
         super().__init__(users, leases)
         self.is_lax = True
         self._alarms = alarms

@@ -11,8 +11,8 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.permissions import Intervals, Rights
-from kvorum.node.apply.machine.auth.users import Users
+from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
+from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import Op
@@ -48,7 +48,7 @@ ANYBODY: Final = (
 )
 
 
-class Attached(Protocol):
+class LeaseKeys(Protocol):
     """The leases, as far as rights depend on them."""
 
     def keys_of(self, lease_id: int) -> Collection[bytes]:
@@ -61,10 +61,10 @@ class Attached(Protocol):
         """The ids of all."""
 
 
-class Guard:
+class Authorizer:
     """Looks at what clients ask. A request without an entry here is for root alone."""
 
-    def __init__(self, users: Users, leases: Attached) -> None:
+    def __init__(self, users: AuthStore, leases: LeaseKeys) -> None:
         self._users = users
         self._leases = leases
         self._checks: dict[int, Check] = {
@@ -108,7 +108,7 @@ class Guard:
     def _put(self, asks: bytes, body: bytes) -> None:
         self.check_put(self._users.rights(asks), PutRequest.FromString(body))
 
-    def check_put(self, rights: Rights, request: PutRequest) -> None:
+    def check_put(self, rights: Permissions, request: PutRequest) -> None:
         """Raises PermissionDenied."""
         key = request.key
         if not rights.for_put(key) & 1:
@@ -118,7 +118,7 @@ class Guard:
         if request.lease:
             _allow(rights.is_root or self._leases.has_keys_within(request.lease, rights.write))
 
-    def _delete(self, rights: Rights, request: DeleteRangeRequest) -> None:
+    def _delete(self, rights: Permissions, request: DeleteRangeRequest) -> None:
         _allow(rights.may_write(request.key, request.range_end))
         if request.prev_kv:
             _allow(rights.may_read(request.key, request.range_end))

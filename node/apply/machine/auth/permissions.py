@@ -57,7 +57,7 @@ EVERYTHING = Intervals([(b"", FROM_KEY)])
 NOTHING = Intervals([])
 
 
-class Rights:
+class Permissions:
     """Of one user, at one revision of the users and roles."""
 
     __slots__ = ("for_get", "for_put", "is_ahead", "is_root", "read", "write")

@@ -16,9 +16,9 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.errors import ApiError, Status
-from kvorum.node.apply.machine.auth.permissions import Rights
+from kvorum.node.apply.machine.auth.permissions import Permissions
 from kvorum.node.apply.machine.auth.rows import ROLES, SINCE, STATE, STATE_ROW, USERS
-from kvorum.node.links.requests import MAX_NAME_BYTES, USER, Known
+from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
@@ -52,7 +52,7 @@ Change = tuple[bytes, bytes | None]
 """A row and its value, or None where it goes."""
 
 
-class Users:
+class AuthStore:
     """All users and roles. `revision` grows with each change (A4)."""
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
@@ -97,19 +97,21 @@ class Users:
 
     # asking
 
-    def _work_out(self, asks: bytes) -> Rights:
+    def _work_out(self, asks: bytes) -> Permissions:
         name = self.check_user(asks)
         known, revision = USER.unpack_from(asks)
-        if known == Known.MEMBER:
-            return Rights(True, ())
-        if known == Known.CLAIM and revision < self.revision:
+        if known == AuthMethod.MEMBER:
+            return Permissions(True, ())
+        if known == AuthMethod.CLAIM and revision < self.revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
         user = self._users.get(name)
         if user is None:
             raise ApiError(errors.PERMISSION_DENIED)
         roles = [self._roles[role] for role in user.roles if role in self._roles]
         permissions = (permission for role in roles for permission in role.keyPermission)
-        return Rights(ROOT in user.roles, permissions, is_ahead=known == Known.CLAIM and revision > self.revision)
+        return Permissions(
+            ROOT in user.roles, permissions, is_ahead=known == AuthMethod.CLAIM and revision > self.revision
+        )
 
     def check_user(self, asks: bytes) -> str:
         """The name of whoever asks. Raises UserEmpty (A17), InvalidAuthToken (A16), or why his token was refused."""
@@ -117,16 +119,16 @@ class Users:
             raise ApiError(errors.USER_EMPTY)
         known, revision = USER.unpack_from(asks)
         name = asks[USER.size :].decode()
-        if known == Known.REFUSED:
+        if known == AuthMethod.REFUSED:
             raise ApiError(Status(revision, name))
-        if known == Known.LOGIN and not self._is_good(name, revision):
+        if known == AuthMethod.LOGIN and not self._is_good(name, revision):
             raise ApiError(errors.INVALID_AUTH_TOKEN)
         return name
 
     def check_root(self, asks: bytes) -> None:
         """Raises as `check_user`; UserNotFound; PermissionDenied for all but holders of the role root (A37)."""
         name = self.check_user(asks)
-        if asks[0] != Known.MEMBER and ROOT not in self._user(name).roles:
+        if asks[0] != AuthMethod.MEMBER and ROOT not in self._user(name).roles:
             raise ApiError(errors.PERMISSION_DENIED)
 
     def _is_good(self, name: str, revision: int) -> bool:

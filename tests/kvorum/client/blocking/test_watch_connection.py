@@ -52,7 +52,7 @@ def test_more_than_have_room(db, monkeypatch):
         assert next(watch).revision == revision
         watch.close()
     with db.watch("a", after=revision - 1) as again:
-        assert type(again._runner) is watch_connection.LineStreams
+        assert type(again._runner) is watch_connection.BlockingStreams
         assert next(again).revision == revision
 
 

@@ -10,7 +10,7 @@ from typing import Any, cast
 from kvorum import errors
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.session import LeasingUpstream
-from kvorum.client.leasing.transport import LeasingWay
+from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.errors import ApiError, Code
 from kvorum.methods import DELETE_RANGE, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 from kvorum.pb.mvcc_pb2 import Event
@@ -262,12 +262,12 @@ class Proxy:
 
     cluster: Cluster
     upstream: Upstream
-    way: LeasingWay = field(init=False)
+    way: LeasingTransport = field(init=False)
     namespace: bytes = b""
 
     def __post_init__(self) -> None:
         clock = self.cluster.clock
-        self.way = LeasingWay(
+        self.way = LeasingTransport(
             cast(LeasingUpstream, self.upstream),
             LeasingKeys(self.namespace, b"leasing/"),
             now=clock.time,

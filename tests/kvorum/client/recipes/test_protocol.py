@@ -7,7 +7,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.protocol import NextEvent, Recipe, Tell
+from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Status
 from kvorum.pb.election_pb2 import CampaignResponse, LeaderKey, LeaderResponse
 from kvorum.pb.lock_pb2 import LockResponse
@@ -114,7 +114,7 @@ def test_a_free_lock_is_one_request() -> None:
     for oldest in (enter.success[1].request_range, enter.failure[1].request_range):
         assert (oldest.key, oldest.range_end, oldest.limit) == (b"n/", b"n0", 1)
         assert (oldest.sort_target, oldest.sort_order) == (RangeRequest.CREATE, RangeRequest.ASCEND)
-    assert run_on(recipe, entered(7, kv(OWN, 7))) == Tell(LockResponse(header=at(7), key=OWN))
+    assert run_on(recipe, entered(7, kv(OWN, 7))) == Notify(LockResponse(header=at(7), key=OWN))
     assert ended(recipe, None) is None
 
 
@@ -134,7 +134,7 @@ def test_a_caller_watches_the_one_before_it_and_itself_until_nobody_is_before_it
     assert run_on(recipe, event(12, Event.DELETE, b"n/b")) == look
     assert watched(run_on(recipe, seen(12, [own], [kv(b"n/a", 3)]))) == [(b"n/a", 13), (OWN, 13)]
     assert run_on(recipe, COMPACTED) == look  # what happened meanwhile shows in the keys
-    assert run_on(recipe, seen(15, [own])) == Tell(LockResponse(header=at(15), key=OWN))
+    assert run_on(recipe, seen(15, [own])) == Notify(LockResponse(header=at(15), key=OWN))
 
 
 @pytest.mark.parametrize("own", [[], [kv(OWN, 8)]], ids=["gone", "made anew"])
@@ -177,7 +177,7 @@ def test_a_campaign_with_another_value_proclaims_it() -> None:
     proclaim = run(recipe, found_own(9, kv(OWN, 7, b"old"), kv(OWN, 7, b"old")))
     assert (proclaim.compare[0].create_revision, proclaim.success[0].request_put.value) == (7, b"new")
     leader = LeaderKey(name=b"n", key=OWN, rev=7, lease=0x1F)
-    assert run_on(recipe, TxnResponse(succeeded=True)) == Tell(CampaignResponse(header=at(9), leader=leader))
+    assert run_on(recipe, TxnResponse(succeeded=True)) == Notify(CampaignResponse(header=at(9), leader=leader))
 
 
 def test_an_observer_is_told_of_each_leader_and_value() -> None:
@@ -204,5 +204,5 @@ def test_an_observer_behind_a_compaction_looks_again() -> None:
     assert run_on(recipe, COMPACTED) == oldest
 
 
-def told(revision: int, leader: KeyValue) -> Tell:
-    return Tell(LeaderResponse(header=at(revision), kv=leader))
+def told(revision: int, leader: KeyValue) -> Notify:
+    return Notify(LeaderResponse(header=at(revision), kv=leader))

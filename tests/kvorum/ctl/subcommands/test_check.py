@@ -6,23 +6,23 @@ from collections import Counter
 import pytest
 
 from kvorum import Client
-from kvorum.cli.commands import Failed, call
+from kvorum.cli.commands import CommandFailed, call
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.metrics import parse, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands import check
-from kvorum.ctl.subcommands.check import Load, Times, load_of, verdict
+from kvorum.ctl.subcommands.check import Workload, WriteResults, load_of, verdict
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.ctl.side_by_side import OURS, run
 from tests.servers import start_kvorum
 
-TWO_PROCESSES = Load(writes_per_s=3000, clients=20, keys=50)
-LOAD = Load(writes_per_s=10, clients=2, keys=50)
+TWO_PROCESSES = Workload(writes_per_s=3000, clients=20, keys=50)
+LOAD = Workload(writes_per_s=10, clients=2, keys=50)
 
 
 def test_a_cluster_that_passes():
-    assert verdict(Times([0.1, 0.2] * 50, Counter(), 10.0), LOAD) == (
+    assert verdict(WriteResults([0.1, 0.2] * 50, Counter(), 10.0), LOAD) == (
         [
             "PASS: Throughput is 11 writes/s",
             "PASS: Slowest request took 0.200000s",
@@ -36,11 +36,11 @@ def test_a_cluster_that_passes():
 @pytest.mark.parametrize(
     ("times", "line"),
     [
-        (Times([0.1] * 90, Counter(), 10.0), "FAIL: Throughput too low: 10 writes/s"),
-        (Times([0.1] * 99 + [0.6], Counter(), 10.0), "Slowest request took too long: 0.600000s"),
-        (Times([0.0, 0.4] * 50, Counter(), 10.0), "Stddev too high: 0.200000s"),
-        (Times([0.1] * 100, Counter({"no space": 3}), 10.0), "FAIL: ERROR(no space) -> 3"),
-        (Times([], Counter(), 10.0), "FAIL: Throughput too low: 1 writes/s"),
+        (WriteResults([0.1] * 90, Counter(), 10.0), "FAIL: Throughput too low: 10 writes/s"),
+        (WriteResults([0.1] * 99 + [0.6], Counter(), 10.0), "Slowest request took too long: 0.600000s"),
+        (WriteResults([0.0, 0.4] * 50, Counter(), 10.0), "Stddev too high: 0.200000s"),
+        (WriteResults([0.1] * 100, Counter({"no space": 3}), 10.0), "FAIL: ERROR(no space) -> 3"),
+        (WriteResults([], Counter(), 10.0), "FAIL: Throughput too low: 1 writes/s"),
     ],
 )
 def test_a_cluster_that_fails(times, line):
@@ -52,7 +52,7 @@ def test_a_cluster_that_fails(times, line):
 def test_loads():
     assert load_of("small") == load_of("s")
     assert load_of("xLarge").clients == 1000
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         load_of("huge")
     assert caught.value.code == 4
 

@@ -6,9 +6,9 @@ import itertools
 import pytest
 
 from kvorum import AsyncClient, Client
-from kvorum.cli.progress_bar import Progress
+from kvorum.cli.progress_bar import ProgressBar
 from kvorum.client.values import KeyValue
-from kvorum.ctl.subcommands.mirror import Batch, How, Mirror, Names, differences
+from kvorum.ctl.subcommands.mirror import Batch, KeyMapping, Mirror, MirrorOptions, differences
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import Running
 from tests.kvorum.cli.test_progress_bar import Terminal
@@ -76,10 +76,12 @@ def test_a_terminal_is_shown_how_far_it_is(servers, sides):
     terminal, seconds = Terminal(), itertools.count()
 
     def bar(label, total):
-        return Progress(label, total, file=terminal, now=lambda: next(seconds))
+        return ProgressBar(label, total, file=terminal, now=lambda: next(seconds))
 
     async def mirrored():
-        how = How(Names(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=False, check=True)
+        how = MirrorOptions(
+            KeyMapping(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=False, check=True
+        )
         async with AsyncClient(servers[0].address) as here, AsyncClient(servers[1].address) as there:
             mirror = Mirror(here, there, how, bar)
             running = asyncio.ensure_future(mirror.run())
@@ -208,7 +210,7 @@ def test_differences():
     async def found(leases):
         source = each(pair(b"a/1", b"x"), pair(b"a/2", b"x", 7), pair(b"a/4"))
         mirror = each(pair(b"1", b"x"), pair(b"2", b"x"), pair(b"3"), pair(b"kvorumctl/mirror/7"), pair(b"4", b"old"))
-        return [name async for name, _ in differences(source, mirror, Names(b"a/", b""), leases)]
+        return [name async for name, _ in differences(source, mirror, KeyMapping(b"a/", b""), leases)]
 
     assert asyncio.run(found(False)) == [b"3", b"4"]
     assert asyncio.run(found(True)) == [b"2", b"3", b"4"]
@@ -269,13 +271,15 @@ def test_a_compaction_between_two_pages(servers, sides, monkeypatch, phase):
         source.put(name, "1")
     mirror.put("stranger", "stays")
 
-    class Compacting(Progress):
+    class Compacting(ProgressBar):
         def advance(self, amount):
             if self.label == phase and source.delete("a"):
                 source.compact(source.put("b", "2").revision)
 
     async def mirrored():
-        how = How(Names(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=True, check=True)
+        how = MirrorOptions(
+            KeyMapping(b"", b""), revision=0, most_ops=128, resume=False, leases=False, once=True, check=True
+        )
         async with AsyncClient(servers[0].address) as here, AsyncClient(servers[1].address) as there:
             copy = Mirror(here, there, how, Compacting)
             await copy.run()

@@ -3,9 +3,9 @@
 import socket
 from typing import ClassVar
 
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 from kvorum.ctl.metrics import parse
-from kvorum.ctl.subcommands.top import HEADINGS, Reading, _Members, row
+from kvorum.ctl.subcommands.top import HEADINGS, MemberSample, _Members, row
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from tests.kvorum.ctl.side_by_side import OURS, run
@@ -23,7 +23,7 @@ def reading(at_s, reads, puts, leases, syncs):
     etcd_disk_wal_fsync_duration_seconds_count {syncs}
     etcd_debugging_mvcc_watcher_total 12
     """
-    return Reading(at_s, STATUS, 0.0015, parse(page.replace("    ", "")))
+    return MemberSample(at_s, STATUS, 0.0015, parse(page.replace("    ", "")))
 
 
 def told(before, now):
@@ -42,7 +42,7 @@ def test_a_member_that_began_anew():
 
 
 def test_a_member_that_is_lost():
-    found = told(reading(10, 1, 1, 1, 1), Reading(12, None, 0, (), "context deadline exceeded"))
+    found = told(reading(10, 1, 1, 1, 1), MemberSample(12, None, 0, (), "context deadline exceeded"))
     assert (found["role"], found["errors"]) == ("lost", "context deadline exceeded")
 
 
@@ -55,7 +55,7 @@ class Learner:
     def ask(self, request, endpoint):
         if isinstance(request, StatusRequest):
             return StatusResponse(header=STATUS.header, leader=8, isLearner=True)
-        raise Failed(NOT_SUPPORTED_FOR_LEARNER.message)
+        raise CommandFailed(NOT_SUPPORTED_FOR_LEARNER.message)
 
 
 def test_a_learner():

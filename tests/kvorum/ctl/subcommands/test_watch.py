@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from kvorum.cli.commands import Failed
+from kvorum.cli.commands import CommandFailed
 from kvorum.cli.flags import parse
 from kvorum.ctl.commands import WATCH
 from kvorum.ctl.subcommands.watch import wanted
@@ -115,7 +115,7 @@ def test_lines_of_ones_own(server):
 
 @pytest.mark.parametrize("text", ["{nothing}", "{key:x}", "{", "}", r"\q"])
 def test_formats_that_cannot_be_read(text):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         request("a", "--format", text)
     assert caught.value.code == 128
 
@@ -144,6 +144,6 @@ def test_arguments():
     ],
 )
 def test_arguments_that_are_refused(arguments, environment):
-    with pytest.raises(Failed) as caught:
+    with pytest.raises(CommandFailed) as caught:
         request(*arguments, **environment)
     assert caught.value.code == 128

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvorum.cli.commands import Failed, call, run
+from kvorum.cli.commands import CommandFailed, call, run
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.subcommands.auth import new_password
 from kvorum.ctl.subcommands.txn import read
@@ -41,14 +41,14 @@ def test_a_transaction_behind_a_password(typed, given):
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 def test_utf_16(typed, encoding):
     typed("\ufeffsecret\n".encode(encoding))
-    with pytest.raises(Failed, match="give it as UTF-8") as caught:
+    with pytest.raises(CommandFailed, match="give it as UTF-8") as caught:
         line()
     assert caught.value.code == 3
 
 
 def test_a_block_without_its_end(typed):
     typed(TXN.removesuffix(b"\n"))
-    with pytest.raises(Failed, match="EOF") as caught:
+    with pytest.raises(CommandFailed, match="EOF") as caught:
         read(iter(line, ""), str)
     assert "must end with an empty line" in caught.value.hint
 

@@ -16,11 +16,11 @@ import orjson
 import pytest
 
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from kvorum.wire.tls import Renewed, server_context
+from kvorum.wire.tls import Reloadable, server_context
 from kvorum.wire.tls import listener as module
 from kvorum.wire.tls.files import read_revoked
 from kvorum.wire.tls.guard import Guard
-from kvorum.wire.tls.listener import Refusals, TlsListener
+from kvorum.wire.tls.listener import RejectionLog, TlsListener
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS
 from tests.node.raft.peers.certificates import Authority, Files
 
@@ -116,8 +116,8 @@ async def listening(
     sock = socket.create_server(("127.0.0.1", 0))
     place = Place(sock.getsockname()[1], [])
     log = Logger((lambda _level, line: place.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
-    contexts = Renewed([str(path) for path in (shown.certificate, shown.key, *more)], make, log)
-    refusals = Refusals(log, REJECTED, asyncio.get_running_loop().time)
+    contexts = Reloadable([str(path) for path in (shown.certificate, shown.key, *more)], make, log)
+    refusals = RejectionLog(log, REJECTED, asyncio.get_running_loop().time)
     listener = TlsListener(
         sock, contexts, lambda: Echo(b"tls:"), refusals, log, plain=(lambda: Echo(b"plain:")) if plain else None
     )
@@ -346,7 +346,7 @@ def test_refusals_are_logged_at_a_limited_rate() -> None:
     log = Logger(
         (lambda _, line: lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON, lambda: int(now * 1e9)
     )
-    refusals = Refusals(log, REJECTED, lambda: now)
+    refusals = RejectionLog(log, REJECTED, lambda: now)
 
     def said() -> list[tuple[str, str, int]]:
         found = [(line["remote-addr"], line["error"], line.get("not-logged", 0)) for line in lines]
@@ -359,13 +359,13 @@ def test_refusals_are_logged_at_a_limited_rate() -> None:
     refusals.tell("a:5", "why else")
     refusals.tell("b:6", "why")
     assert said() == [("a:5", "why else", 4), ("b:6", "why", 0)]
-    now = module.SAID_AGAIN_S
+    now = module.LOG_INTERVAL_S
     refusals.tell("a:7", "why")
     assert said() == [("a:7", "why", 0)]
     for number in range(1000):
         refusals.tell(f"{number}:0", "why")
     logged = len(said())
     assert 0 < logged <= module.SAID_MAX
-    now += module.SAID_AGAIN_S
+    now += module.LOG_INTERVAL_S
     refusals.tell("a:8", "why")
     assert said() == [("a:8", "why", 1000 - logged)]

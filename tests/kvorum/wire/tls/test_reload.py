@@ -8,7 +8,7 @@ import orjson
 import pytest
 
 from kvorum.telemetry.log import Level, LogFormat, Logger
-from kvorum.wire.tls import Renewed
+from kvorum.wire.tls import Reloadable
 from kvorum.wire.tls.reload import RETRY_S
 
 REFUSED = "renewed TLS files cannot be used; the old ones stay in use"
@@ -25,7 +25,7 @@ class Files:
         log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.broken = ""
         self.now_s = 0.0
-        self.renewed = Renewed((str(self.one), "", str(self.two)), self._read, log, now=lambda: self.now_s)
+        self.renewed = Reloadable((str(self.one), "", str(self.two)), self._read, log, now=lambda: self.now_s)
 
     def _read(self) -> str:
         self.reads += 1

@@ -15,7 +15,7 @@ from kvorum.node.links.requests import (
     OWN,
     RECORD,
     USERS_SEQUENCE,
-    Known,
+    AuthMethod,
     Op,
     pack_batch,
     pack_record,
@@ -302,7 +302,7 @@ def with_users(machine: MachineUnderTest) -> None:
 def test_with_users_on_rights_are_those_of_the_place_in_the_log(machine: MachineUnderTest) -> None:
     with_users(machine)
     put = PutRequest(key=b"a")
-    ann, root = (pack_user(name, 7, Known.LOGIN) for name in ("ann", "root"))
+    ann, root = (pack_user(name, 7, AuthMethod.LOGIN) for name in ("ann", "root"))
     assert machine.request(put)[0] == errors.USER_EMPTY.code
     assert machine.request(PutRequest(key=b"b"), ann)[0] == errors.PERMISSION_DENIED.code
     revoke = AuthUserRevokeRoleRequest(name="ann", role="r")
@@ -318,7 +318,7 @@ def test_the_answer_to_a_user_s_physical_compaction_waits(machine: MachineUnderT
     """C7: whoever asks stands before the request, and is no part of it."""
     with_users(machine)
     machine.request(PutRequest(key=b"a"), OWN)
-    root = pack_user("root", 7, Known.LOGIN)
+    root = pack_user("root", 7, AuthMethod.LOGIN)
     assert machine.execute(normal(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
     assert machine.physical.waiting == [(FRONT, 1)]
 
@@ -346,6 +346,6 @@ def test_a10_a_token_has_the_number_of_its_entry(machine: MachineUnderTest) -> N
     with_users(machine)
     code, body = machine.request(Login(name="ann", hash=b"h1", prefix="abc"))
     assert (code, AuthenticateResponse.FromString(body).token) == (0, "abc.3")
-    assert machine.logins == [("abc.3", pack_user("ann", 7, Known.LOGIN))]
+    assert machine.logins == [("abc.3", pack_user("ann", 7, AuthMethod.LOGIN))]
     assert machine.request(Login(name="ann", hash=b"old", prefix="abc"))[0] == errors.AUTH_FAILED.code
     assert len(machine.logins) == 1

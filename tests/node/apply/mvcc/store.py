@@ -6,7 +6,7 @@ from typing import Any
 
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.message import HeaderFields
-from kvorum.node.apply.mvcc.store import Reading, Store
+from kvorum.node.apply.mvcc.store import SlicedRead, Store
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
@@ -146,7 +146,7 @@ class StoreUnderTest:
 MAX_REQUEST_BYTES = 1_572_864
 
 
-def finish(reading: bytes | Reading, slice_rows: int) -> bytes:
+def finish(reading: bytes | SlicedRead, slice_rows: int) -> bytes:
     """Step a reading to its end; a reply given at once is one already."""
     if isinstance(reading, bytes):
         return reading

@@ -49,11 +49,11 @@ def fill(store, numbers, size=SIZE):
 def reclaim(store):
     """Runs a Reclaimer until it has nothing to do; returns the errors that it logged."""
 
-    def run_aside(_name, work):
+    def run_in_thread(_name, work):
         work()
         return Mock(is_alive=lambda: False)
 
-    host, logger = Mock(run_aside=run_aside), Mock()
+    host, logger = Mock(run_in_thread=run_in_thread), Mock()
     running = reclaimer.Reclaimer(store.store, host, logger)
     for now in range(50):
         host.now = lambda now=now: now

@@ -12,11 +12,11 @@ from kvorum.errors import Code, Status
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
-from kvorum.node.apply.metrics import ApplyFigures
+from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox
-from kvorum.node.apply.reads.dispatch import Reads
+from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.reads.sliced import MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW, WHOLE_BYTES
-from kvorum.node.apply.timing import Times
+from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import HEADER_BYTES, Kind, pack, unpack
 from kvorum.node.links.requests import (
     DEFERRABLE,
@@ -25,12 +25,12 @@ from kvorum.node.links.requests import (
     MORE,
     PIECE,
     STREAM_CREDIT,
-    Known,
+    AuthMethod,
     Op,
     pack_read,
     pack_user,
 )
-from kvorum.node.slow_log import SlowLines
+from kvorum.node.slow_log import SlowLog
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import (
     AuthEnableRequest,
@@ -62,7 +62,7 @@ from tests.node.apply.shell import FRONT, FakeLinks, MonotonicClock, answers, ge
 TIMEOUT_S = 7.0
 
 
-def run_aside(name: str, work: Callable[[], None]) -> Job:
+def run_in_thread(name: str, work: Callable[[], None]) -> Job:
     thread = threading.Thread(target=work, name=name)
     thread.start()
     return thread
@@ -75,22 +75,22 @@ class ReadsUnderTest:
         self.machine = MachineUnderTest(path)
         self.links = FakeLinks(2)
         self.clock = MonotonicClock()
-        self.figures = ApplyFigures()
+        self.figures = ApplyMetrics()
         self.tokens = SimpleTokens(300)
         self.outbox = Outbox(self.links.outlet, self.links.send)
         self.slow: list[dict[str, str]] = []
-        lines = SlowLines(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
-        self.times = Times(lines, self.figures, self.clock)
+        lines = SlowLog(lambda _message, **fields: self.slow.append(fields), 0.003, unix_s=self.clock)
+        self.times = ApplyTimer(lines, self.figures, self.clock)
         self.leadership = Leadership(MEMBER, self.machine.lessor, 1.0)
         self.leadership.on_leadership(1, MEMBER, 0, True, self.clock.now_s)
         self.leadership.on_applied(0, 1, self.clock.now_s)
-        self.reads = Reads(
+        self.reads = ReadDispatcher(
             self.machine.machine,
             self.outbox,
             self.figures,
             self.leadership,
             self.clock,
-            run_aside,
+            run_in_thread,
             max_request_bytes=1 << 20,
             request_timeout_s=TIMEOUT_S,
             times=self.times,
@@ -307,7 +307,7 @@ def test_A19_a_long_read_has_the_rights_of_the_moment_when_it_begins(under_test:
     _, body = get(b"k", b"l")
     if op == Op.TXN_READ:
         body = TxnRequest(success=[range_op(b"k", b"l")]).SerializeToString()
-    ann = pack_user("ann", 0, Known.CERTIFICATE)
+    ann = pack_user("ann", 0, AuthMethod.CERTIFICATE)
     under_test.reads.on_frame(reads((op, body), user=ann))
     under_test.reads.answer()
     assert under_test.reads.long_reads == 1

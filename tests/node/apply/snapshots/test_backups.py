@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.snapshot_install import remove_outgoing
-from kvorum.node.apply.snapshots.backups import Backups, Writing, write_apart
+from kvorum.node.apply.snapshots.backups import Backups, ExportJob, write_in_subprocess
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
@@ -43,7 +43,7 @@ class Held:
 
 
 class BackupsUnderTest:
-    def __init__(self, machine: MachineUnderTest, snap: Path, write: Callable[[str, str], Writing]) -> None:
+    def __init__(self, machine: MachineUnderTest, snap: Path, write: Callable[[str, str], ExportJob]) -> None:
         snap.mkdir()
         self.snap = snap
         self.log = Lines()
@@ -52,7 +52,7 @@ class BackupsUnderTest:
             machine.database,
             str(snap),
             self.log.logger,
-            run_aside=aside,
+            run_in_thread=aside,
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
             took=lambda _seconds: None,
@@ -93,7 +93,7 @@ def read(path: str) -> Summary:
 
 def test_the_file_holds_the_store(machine: MachineUnderTest, tmp_path: Path) -> None:
     machine.execute(normal(puts(1)))
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_apart)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
     under_test.backups.ask(16, 1)
     (front, number, is_made, path), *_ = under_test.answers()
     assert (front, number, is_made) == (16, 1, True)
@@ -105,7 +105,7 @@ def test_the_file_holds_the_store(machine: MachineUnderTest, tmp_path: Path) -> 
 def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, tmp_path: Path) -> None:
     held: list[Held] = []
 
-    def write(checkpoint: str, path: str) -> Writing:
+    def write(checkpoint: str, path: str) -> ExportJob:
         held.append(Held(checkpoint, path))
         return held[-1]
 
@@ -130,7 +130,7 @@ def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, t
 
 
 def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: Path) -> None:
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_apart)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
     under_test.free_bytes = 1 << 20
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
@@ -142,7 +142,7 @@ def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: 
 def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp_path: Path) -> None:
     """The disk was full, and what was executed meanwhile is not written yet."""
     machine.store.put(PutRequest(key=b"k").SerializeToString())
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_apart)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
     assert (is_made, reason) == (False, "cannot make a snapshot: the last changes wait for room on the disk")
@@ -155,7 +155,7 @@ def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp
 def test_a_member_that_stops_waits_for_no_file(machine: MachineUnderTest, tmp_path: Path) -> None:
     held: list[Held] = []
 
-    def write(checkpoint: str, path: str) -> Writing:
+    def write(checkpoint: str, path: str) -> ExportJob:
         held.append(Held(checkpoint, path))
         return held[-1]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.node.apply.host.checkpoint_info import Contents, read_apart, read_contents
+from kvorum.node.apply.host.checkpoint_info import CheckpointInfo, read_contents, read_in_subprocess
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
@@ -66,12 +66,12 @@ class CheckpointsUnderTest:
         self.log = Lines()
         self.free_bytes = 1 << 40
         self.took: list[float] = []
-        self.read: Callable[[str], Contents] = read_contents
+        self.read: Callable[[str], CheckpointInfo] = read_contents
         self.checkpoints = Checkpoints(
             machine.database,
             str(snap),
             self.log.logger,
-            run_aside=aside,
+            run_in_thread=aside,
             read=lambda path: self.read(path),
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
@@ -114,7 +114,7 @@ def test_reading_changes_no_file(machine: MachineUnderTest, tmp_path: Path) -> N
     machine.database.flush()
     machine.database.checkpoint(str(path))
     before = {file.name: file.read_bytes() for file in path.iterdir()}
-    contents = read_apart(str(path))
+    contents = read_in_subprocess(str(path))
     assert (contents.index, contents.term) == (2, 2)
     assert MembershipState.FromString(contents.membership).members
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
@@ -173,7 +173,7 @@ def test_asks_that_come_meanwhile_are_answered_by_the_newest(machine: MachineUnd
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     go_on = threading.Event()
 
-    def read(path: str) -> Contents:
+    def read(path: str) -> CheckpointInfo:
         assert go_on.wait(TIMEOUT_S)
         return read_contents(path)
 
@@ -206,9 +206,9 @@ def test_what_cannot_be_read_is_removed(machine: MachineUnderTest, tmp_path: Pat
     machine.execute(founding())
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
 
-    def read(path: str) -> Contents:
+    def read(path: str) -> CheckpointInfo:
         (Path(path) / "CURRENT").write_text("MANIFEST-999999\n")
-        return read_apart(path)
+        return read_in_subprocess(path)
 
     under_test.read = read
     under_test.checkpoints.ask(9)
@@ -221,12 +221,12 @@ def test_what_cannot_be_read_is_removed(machine: MachineUnderTest, tmp_path: Pat
 def test_a_directory_that_is_no_database_cannot_be_read(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     with pytest.raises(CheckpointError, match="empty"):
-        read_apart(str(tmp_path / "empty"))
+        read_in_subprocess(str(tmp_path / "empty"))
 
 
 def test_descriptors_are_closed(tmp_path: Path) -> None:
     before = len(list(Path("/proc/self/fd").iterdir()))
     for _ in range(2):
         with pytest.raises(CheckpointError):
-            read_apart(str(tmp_path / "none"))
+            read_in_subprocess(str(tmp_path / "none"))
     assert len(list(Path("/proc/self/fd").iterdir())) <= before

@@ -15,7 +15,7 @@ from kvorum.node.apply.mvcc.message import key_value, tombstone
 from kvorum.node.apply.mvcc.rows import mark
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_backup
-from kvorum.node.apply.snapshots.etcd_import import Import
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import Row, write_database
@@ -33,7 +33,7 @@ def imported(content: bytes, path: Path, bump_revision: int = 0) -> int:
         file.flush()
         database = Database(str(path))
         try:
-            return Import(BackupDatabase(file.fileno()), database).run(bump_revision, [], Cursor(1, 0, 1))
+            return EtcdImport(BackupDatabase(file.fileno()), database).run(bump_revision, [], Cursor(1, 0, 1))
         finally:
             database.close()
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.etcd_wal_import import LogImport
+from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
 from kvorum.node.backup.page import Damaged
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
@@ -26,7 +26,7 @@ class Log:
     """Tells after each request by how much the revision grew."""
 
     def __init__(self, database: Database, version: str) -> None:
-        self._import = LogImport(database, version)
+        self._import = EtcdWalImport(database, version)
         self._index = count(1)
         self._revision = 1
         self._users_revision = 1
@@ -108,7 +108,7 @@ def test_releases_up_to_3_5_look_at_fewer_rights(database: Database) -> None:
 
 def test_a_version_that_is_none(database: Database) -> None:
     with pytest.raises(Damaged, match="'next' is no version of a cluster"):
-        LogImport(database, "next")
+        EtcdWalImport(database, "next")
     log = Log(database, "3.5.0")
     with pytest.raises(Damaged, match="'' is no version of a cluster"):
         log(cluster_version_set=b"\xff")

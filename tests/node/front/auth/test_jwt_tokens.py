@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from kvorum import errors
 from kvorum.node.config import AuthTokens, TokenKind
-from kvorum.node.front.auth.jwt_tokens import VERIFY_ONLY, SignedTokens, check_keys, load_keys
-from kvorum.node.links.requests import Known, pack_user
+from kvorum.node.front.auth.jwt_tokens import VERIFY_ONLY, JwtTokens, check_keys, load_keys
+from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -60,12 +60,12 @@ class Front:
     def __init__(self, chosen: AuthTokens) -> None:
         self.apply = Apply()
         self.keys = load_keys(chosen)
-        self.tokens = SignedTokens(
+        self.tokens = JwtTokens(
             chosen,
             self.keys,
             self.apply.calls,
             call_later=self.apply.clock.call_later,
-            run_aside=lambda work, done: done(work()),
+            run_in_thread=lambda work, done: done(work()),
             unix_s=time.time,
         )
 
@@ -91,7 +91,7 @@ def test_a14_who_has_logged_in_is_known_by_every_method(keys: dict[str, tuple[st
     claims = jwt.decode(text, options={"verify_signature": False})
     assert (claims["username"], claims["revision"]) == ("alice", 7)
     assert 295 < claims["exp"] - time.time() <= 300
-    who = pack_user("alice", 7, Known.CLAIM)
+    who = pack_user("alice", 7, AuthMethod.CLAIM)
     assert front.look(text) == who
     assert front.tokens.find(text) == who
     head, body, signature = text.split(".")
@@ -106,7 +106,7 @@ def test_with_a_public_key_alone_tokens_are_checked_and_none_made(
     private, public = keys[method]
     text = Front(settings(method, private)).issue("alice", 7)
     front = Front(settings(method, public=public))
-    assert front.look(text) == pack_user("alice", 7, Known.CLAIM)
+    assert front.look(text) == pack_user("alice", 7, AuthMethod.CLAIM)
     said: list[object] = []
     front.tokens.issue("alice", b"hash", 7, said.append)
     assert said == [VERIFY_ONLY]
@@ -149,7 +149,7 @@ def test_whoever_has_the_key_may_add_what_he_likes(keys: dict[str, tuple[str, st
     front = Front(settings("HS256", keys["HS256"][0]))
     signing: Any = front.keys.signing
     others = {"aud": "all", "iss": "me", "sub": 5, "jti": 5, "iat": time.time() + 60, "revision": 7.0}
-    assert front.look(jwt.encode(ALICE | others, signing, "HS256")) == pack_user("alice", 7, Known.CLAIM)
+    assert front.look(jwt.encode(ALICE | others, signing, "HS256")) == pack_user("alice", 7, AuthMethod.CLAIM)
 
 
 def test_a_token_is_forgotten_when_it_ends(keys: dict[str, tuple[str, str]]) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.auth.passwords import GONE, HEAD, TOO_LONG, PasswordProcess, Passwords
+from kvorum.node.front.auth.passwords import GONE, HEAD, TOO_LONG, PasswordProcess, PasswordQueue
 
 COST = 4
 
@@ -25,7 +25,7 @@ class Worker:
 
     def __init__(self) -> None:
         self.jobs: list[bytes] = []
-        self.passwords = Passwords(COST, self)
+        self.passwords = PasswordQueue(COST, self)
 
     def send(self, packet: bytes) -> None:
         self.jobs.append(packet)
@@ -110,7 +110,7 @@ def test_what_a_worker_had_fails_with_it(worker: Worker) -> None:
 def test_a52_a_hash_that_would_take_too_long_is_that_of_nobody(
     worker: Worker, cost: int, own_cost: int, taken: bool
 ) -> None:
-    worker.passwords = Passwords(own_cost, worker)
+    worker.passwords = PasswordQueue(own_cost, worker)
     hashed = b"$2a$%d$" % cost + b"h" * 53
     worker.passwords.check("secret", hashed, lambda _: None)
     ((_, job),) = [(HEAD.unpack_from(job), job[HEAD.size : -len("secret")]) for job in worker.jobs]
@@ -123,7 +123,7 @@ class Running:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.process = PasswordProcess(loop.add_reader, loop.remove_reader)
-        self.passwords = self.process.passwords = Passwords(COST, self.process)
+        self.passwords = self.process.passwords = PasswordQueue(COST, self.process)
 
     def ask(self, begin: Callable[[Callable[[Any], None]], object]) -> Any:
         async def asked() -> Any:

@@ -5,7 +5,7 @@ import shutil
 from types import SimpleNamespace
 
 from kvorum.node.front.console.cluster import REPORT
-from kvorum.node.front.console.member_clients import OtherMembers
+from kvorum.node.front.console.member_clients import MemberClients
 from kvorum.node.tls import server_context
 from tests.kvorum.wire.serving import DEADLINE_S, Serving
 from tests.node.raft.peers.certificates import Authority, settings
@@ -19,7 +19,7 @@ def test_renewed_certificates_are_shown_to_other_members(tmp_path):
     """Both members get certificates of another authority while they run."""
     before, after = Authority(tmp_path, "before"), Authority(tmp_path, "after")
     own = before.certificate("own")
-    others = OtherMembers(SimpleNamespace(client_tls=settings(own, before), auto_tls=False))
+    others = MemberClients(SimpleNamespace(client_tls=settings(own, before), auto_tls=False))
 
     async def report_of(port):
         for _ in range(8):  # it waits for a short time only, as a page does

@@ -13,7 +13,7 @@ from kvorum.node.front.dispatch.batching import (
     MOST_AWAITED,
     SHORT_S,
     WORTH_WAITING,
-    Pace,
+    Batcher,
 )
 
 TOOK_S = 0.0001
@@ -43,8 +43,8 @@ class Harness:
         self.waiting = 0
         self.pace = self.new_pace()
 
-    def new_pace(self) -> Pace:
-        return Pace(self.leave, self.soon.append, self.call_later, self.give_way, LEAST)
+    def new_pace(self) -> Batcher:
+        return Batcher(self.leave, self.soon.append, self.call_later, self.give_way, LEAST)
 
     def leave(self) -> None:
         if self.gathered:
@@ -217,7 +217,7 @@ def test_a_pace_that_does_not_hold_sets_no_timer(h: Harness) -> None:
 
 
 def test_a_persistent_pace_backs_off_only_after_repeated_misses(h: Harness) -> None:
-    h.pace = Pace(h.leave, h.soon.append, h.call_later, h.give_way, LEAST, lambda: True)
+    h.pace = Batcher(h.leave, h.soon.append, h.call_later, h.give_way, LEAST, lambda: True)
     h.ask(8)
     h.leave()
     for count in (8, 7, 6):

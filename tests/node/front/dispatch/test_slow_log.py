@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.node.front.dispatch.slow_log import METHODS, SlowCalls, Stats, stats_of
+from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, Stats, stats_of
 from kvorum.node.links.frames import Kind, Process, pack
 from kvorum.node.links.request_text import KEY_BYTES, TEXT_CHARS, range_count, request_text
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
-from kvorum.node.slow_log import LINES_PER_S, SlowLines
+from kvorum.node.slow_log import LINES_PER_S, SlowLog
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import (
@@ -58,7 +58,7 @@ class Harness:
         self.time = 100.0
         self.lines: list[dict[str, Any]] = []
         self.soon: list[Callable[[], None]] = []
-        slow_calls = SlowCalls(SlowLines(self._warn, limit_s, unix_s=lambda: self.time))
+        slow_calls = SlowCallLog(SlowLog(self._warn, limit_s, unix_s=lambda: self.time))
         self.calls = make_calls(
             call_soon=self.soon.append,
             call_later=lambda _delay_s, callback: self.soon.append(callback),

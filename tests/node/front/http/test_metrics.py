@@ -17,17 +17,17 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.json.routes import METHODS
 from kvorum.node.front.http.exporter import render
-from kvorum.node.front.http.metrics import client_request_figures, grpc_figures, grpc_type, member_figures
+from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_figures
 from kvorum.node.front.http.process_metrics import figures_of
 from kvorum.node.links.frames import Process
-from kvorum.node.links.stats import SERIES, Figures, SeriesType, histogram
+from kvorum.node.links.stats import SERIES, MetricValues, SeriesType, histogram
 from kvorum.wire.server_connection import Route
 from tests.node.front.metrics_table import ABSENT, OWN, PUBLISHED, REFERENCE, families, labels_of
 
 
-def every_figure() -> Figures:
+def every_figure() -> MetricValues:
     """A figure for each series that a process gives, as the processes would."""
-    figures: Figures = {}
+    figures: MetricValues = {}
     for series in SERIES.values():
         figure: Any = histogram(series.name).snapshot() if series.type is SeriesType.HISTOGRAM else 1
         figures[series.name] = [[["x"] * len(series.labels), figure]] if series.labels else figure
@@ -126,15 +126,15 @@ def test_a_histogram_with_labels_is_one_for_each_of_their_values() -> None:
 def test_figures_of_several_processes_add_up() -> None:
     durations = histogram("etcd_disk_wal_fsync_duration_seconds")
     durations.observe(0.5)
-    one: Figures = {
+    one: MetricValues = {
         "etcd_server_health_success": 2,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
-        **client_request_figures({("3.7", "unary"): 5, ("unknown", "unary"): 1}),
+        **client_request_metrics({("3.7", "unary"): 5, ("unknown", "unary"): 1}),
     }
-    two: Figures = {
+    two: MetricValues = {
         "etcd_server_health_success": 3,
         "etcd_disk_wal_fsync_duration_seconds": durations.snapshot(),
-        **client_request_figures({("3.7", "unary"): 7, ("3.7", "stream"): 1}),
+        **client_request_metrics({("3.7", "unary"): 7, ("3.7", "stream"): 1}),
     }
     text = render({16: one, 17: two}, [], {})
     page = samples(text)
@@ -165,7 +165,7 @@ def test_a_figure_that_no_series_names_is_a_broken_invariant() -> None:
 
 def test_label_values_are_escaped() -> None:
     version = 'a"b\\c\nd é'
-    page = samples(render({1: client_request_figures({(version, "unary"): 1})}, [], {}))
+    page = samples(render({1: client_request_metrics({(version, "unary"): 1})}, [], {}))
     assert page["etcd_server_client_requests_total", (("client_api_version", version), ("type", "unary"))] == 1
 
 
@@ -195,7 +195,7 @@ def test_grpc_counts_name_every_method_and_code() -> None:
     put.started, put.received, put.sent, put.ok = 9, 8, 7, 5
     put.count_failed(Code.INVALID_ARGUMENT)
     put.count_failed(99)
-    page = samples(render({16: grpc_figures(routes)}, [], {}))
+    page = samples(render({16: grpc_metrics(routes)}, [], {}))
     labels = (("grpc_method", "Put"), ("grpc_service", "etcdserverpb.KV"), ("grpc_type", "unary"))
     assert page["grpc_server_started_total", labels] == 9
     assert page["grpc_server_msg_received_total", labels] == 8

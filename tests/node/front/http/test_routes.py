@@ -11,7 +11,7 @@ import pytest
 from kvorum.json.gateway import JsonGateway
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import Done, HealthChecks
-from kvorum.node.front.http.routes import ClientHttp, MetricsHttp, Pages
+from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.http.scrapes import takes_gzip
 from kvorum.node.links.frames import Process
 from kvorum.pb.rpc_pb2 import AlarmType
@@ -87,9 +87,9 @@ class World:
     def __init__(self) -> None:
         self.clock = Clock()
         self.member = FakeMember()
-        self.pages = Pages(self.member, HealthChecks(self.member, self.clock.call_later, LIMIT_S), run_inline)
+        self.pages = HttpRoutes(self.member, HealthChecks(self.member, self.clock.call_later, LIMIT_S), run_inline)
         gateway = JsonGateway(
-            unary={}, streams={}, call_later=self.clock.call_later, run_aside=run_inline, message_bytes=1000
+            unary={}, streams={}, call_later=self.clock.call_later, run_in_thread=run_inline, message_bytes=1000
         )
         self.client = ClientHttp(Access(), self.pages, gateway)
         self.metrics = MetricsHttp(self.pages)

@@ -21,7 +21,7 @@ from kvorum.node.links.requests import (
     RECORD,
     REPLY,
     USERS_SEQUENCE,
-    Known,
+    AuthMethod,
     Op,
     batches,
     pack_refused,
@@ -31,7 +31,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from tests.fakes import Head, Sink, Stream
 from tests.node.front.calls import make_calls
 
-ANN = pack_user("ann", 3, Known.LOGIN)
+ANN = pack_user("ann", 3, AuthMethod.LOGIN)
 
 
 class Tokens:
@@ -181,7 +181,7 @@ def test_a55_the_name_in_a_certificate(front: Front) -> None:
     assert front.take()[1] == b""
     front.member.knows_certificates = True
     front.call(methods.PUT, PUT)
-    assert front.take()[1] == pack_user("cert", 0, Known.CERTIFICATE)
+    assert front.take()[1] == pack_user("cert", 0, AuthMethod.CERTIFICATE)
     front.call(methods.PUT, PUT, token="hers")
     assert front.take()[1] == ANN, "a token wins"
     front.sink = ClientSink("x" * (MAX_NAME_BYTES + 1))
@@ -266,7 +266,7 @@ def test_equal_metadata_does_not_confuse_the_users_of_certificates(front: Front)
     head = Head({})
     for name in ("ann", "bob", None) * 2:
         front.unary[methods.PUT](ClientSink(name), 5, head, PUT.SerializeToString())
-        assert front.take()[1] == (pack_user(name, 0, Known.CERTIFICATE) if name else b"")
+        assert front.take()[1] == (pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b"")
 
 
 def test_a_guarded_put_has_its_user_and_the_limits_of_any_txn(front: Front) -> None:

@@ -14,7 +14,7 @@ from kvorum.node.front.member import GuardedHandler, Limits, Member
 from kvorum.node.front.services import cluster, maintenance
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack, unpack
 from kvorum.node.links.requests import LINEARIZABLE, READ, REPLY, Op
-from kvorum.node.links.state import TIMEOUT_S, StateAsks, answer
+from kvorum.node.links.state import TIMEOUT_S, StateQueries, answer
 from kvorum.node.raft.changes import asked
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import (
@@ -45,7 +45,7 @@ class Front:
         calls = self.calls = make_calls(
             member=MEMBER, send=lambda process, kind, payload: self.sent.append((process, kind, payload))
         )
-        self.states = StateAsks(
+        self.states = StateQueries(
             lambda process, _kind, payload: self.asks.append((process, payload)), self.clock.call_later
         )
         member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls)

@@ -13,8 +13,8 @@ from google.protobuf.message import Message
 from kvorum import errors, methods
 from kvorum.errors import Code
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.grpc_latency import HandlingTimes
-from kvorum.node.front.services.locks import Locks, Observation
+from kvorum.node.front.grpc_latency import GrpcLatency
+from kvorum.node.front.services.locks import LockService, Observation
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -58,7 +58,7 @@ class Front:
         front = self.world.fronts[0]
         self.service = front.service
         self.member = front.member
-        self.locks = Locks(front.member, front.service, lambda: 0x1F)
+        self.locks = LockService(front.member, front.service, lambda: 0x1F)
         self.asked: list[tuple[Sink, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
@@ -281,7 +281,7 @@ def test_unlock_tells_the_revision_of_the_delete(front: Front) -> None:
 
 
 def test_LE7_holds_while_the_times_of_calls_are_taken(front: Front) -> None:
-    front.unary = HandlingTimes(lambda: 0.0).timed(front.unary)
+    front.unary = GrpcLatency(lambda: 0.0).timed(front.unary)
     caller = front.waiting()
     caller.gone()
     assert leaves(front.take())

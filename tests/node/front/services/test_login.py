@@ -11,7 +11,7 @@ from kvorum.errors import Code
 from kvorum.node.front.auth.passwords import GONE
 from kvorum.node.front.auth.tokens import MemberTokens
 from kvorum.node.front.member import ANYONE
-from kvorum.node.front.services.auth import Logins
+from kvorum.node.front.services.auth import Authenticator
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateRequest
@@ -37,7 +37,7 @@ class Front:
         self.worker = Worker()
         self.connection = Connection()
         tokens = MemberTokens(self.apply.calls, self.apply.clock.call_later, 300)
-        self.logins = Logins(self.apply.calls, tokens, self.worker.passwords)
+        self.logins = Authenticator(self.apply.calls, tokens, self.worker.passwords)
 
     def begin(self) -> int:
         """A client logs in; the read that asks for the hash."""

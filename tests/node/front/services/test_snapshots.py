@@ -59,7 +59,7 @@ class FrontUnderTest:
         return not (
             self.path.exists()
             or any(name.startswith(str(self.path)) for name in held)
-            or self.service.under_way
+            or self.service.in_flight
             or self.member.streams
         )
 

@@ -10,7 +10,7 @@ import orjson
 import uvloop
 
 from kvorum.node.config import PeerTls
-from kvorum.node.processes.child import Listener, Serves
+from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
@@ -85,7 +85,7 @@ class Place:
 
     def listener(self) -> Listener:
         """The socket, handed over."""
-        return Listener(parse_url(self.url), Serves.ALL, self.sock.detach())
+        return Listener(parse_url(self.url), ListenerKind.ALL, self.sock.detach())
 
 
 class Heard:

@@ -8,7 +8,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
-from kvorum.node.raft.peers.http_routes import HASH_QUESTION_MAX_BYTES, PeerPages
+from kvorum.node.raft.peers.http_routes import HASH_QUESTION_MAX_BYTES, PeerRoutes
 from kvorum.node.start.remote_http import ask_hash as ask_hash_of
 from kvorum.wire.server import Server
 from tests.node.flags.parsed import config
@@ -32,7 +32,7 @@ def served(test: Callable[[Ask, str], Awaitable[None]]) -> None:
     """Run a test against the pages of a member of cluster c1: `ask` gives status and the whole answer."""
 
     async def serve() -> None:
-        pages = PeerPages(0xC1, list, lambda: "3.7.0", ask_hash)
+        pages = PeerRoutes(0xC1, list, lambda: "3.7.0", ask_hash)
         server = Server(unary={}, streams={}, http1=pages)
         listener = await asyncio.get_running_loop().create_server(server.protocol_factory, "127.0.0.1", 0)
 
@@ -74,10 +74,10 @@ def test_members_ask_each_other() -> None:
         def told(cluster_id: int, revision: int) -> PeerHash | str:
             return ask_hash_of(url, cluster_id, revision, config().peer_tls, DEADLINE_S)
 
-        run_aside = asyncio.to_thread
-        assert await run_aside(told, 0xC1, 5) == PeerHash(StoreHash(7, 3, 5), 12)
-        assert await run_aside(told, 0xC1, 2) == "mvcc: required revision has been compacted"
-        assert await run_aside(told, 0xC2, 5) == "cluster ID mismatch"
+        run_in_thread = asyncio.to_thread
+        assert await run_in_thread(told, 0xC1, 5) == PeerHash(StoreHash(7, 3, 5), 12)
+        assert await run_in_thread(told, 0xC1, 2) == "mvcc: required revision has been compacted"
+        assert await run_in_thread(told, 0xC2, 5) == "cluster ID mismatch"
 
     served(test)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from kvorum.node.raft.core import ConfState, Message, MessageType, Snapshot
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.receiver import Done, LogStanding, SnapshotReceiver
+from kvorum.node.raft.snapshots.receiver import Done, LogPosition, SnapshotReceiver
 from kvorum.node.raft.snapshots.sender import describe
 from kvorum.node.raft.snapshots.transfer import encode_header
 from kvorum.node.snapshot_files import Files
@@ -79,11 +79,13 @@ class Aside:
 class ReceiverUnderTest:
     """A receiver in a directory; what it told the driver is in `received`."""
 
-    def __init__(self, directory: Path, run_aside: Callable[[Callable[[], None], Done], None] | None = None) -> None:
+    def __init__(
+        self, directory: Path, run_in_thread: Callable[[Callable[[], None], Done], None] | None = None
+    ) -> None:
         self.snap = directory / "snap"
         self.snap.mkdir(parents=True, exist_ok=True)
         self.received: list[Message] = []
-        self.standing = LogStanding(TERM, 10)
+        self.standing = LogPosition(TERM, 10)
         self.removed: set[int] = set()
         self.clock = MonotonicClock()
         self.log = Lines()
@@ -94,7 +96,7 @@ class ReceiverUnderTest:
             removed=lambda: self.removed,
             standing=lambda: self.standing,
             on_received=self.received.append,
-            run_aside=run_aside if run_aside is not None else self.aside,
+            run_in_thread=run_in_thread if run_in_thread is not None else self.aside,
             now=self.clock,
             logger=self.log.logger,
             files=Files(),

@@ -8,7 +8,7 @@ from kvorum.errors import Code
 from kvorum.node.identity import REMOVED
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.receiver import ABSENCE_S, LogStanding
+from kvorum.node.raft.snapshots.receiver import ABSENCE_S, LogPosition
 from kvorum.node.raft.snapshots.transfer import (
     CHUNK_BYTES,
     CHUNK_HEAD_BYTES,
@@ -124,7 +124,7 @@ class TestRefused:
         assert text in sender.ended[1]
 
     def test_what_is_not_needed_is_taken_as_done(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-        receiver.standing = LogStanding(TERM, INDEX)
+        receiver.standing = LogPosition(TERM, INDEX)
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), checkpoint))
         assert sender.ended == (Code.OK, "")
@@ -315,12 +315,12 @@ class TestResumed:
     @pytest.mark.parametrize(
         ("standing", "ended"),
         [
-            (LogStanding(TERM, INDEX), (Code.OK, "it is not needed any more")),
-            (LogStanding(TERM + 1, 10), (Code.FAILED_PRECONDITION, "the snapshot is of term 5, here is term 6")),
+            (LogPosition(TERM, INDEX), (Code.OK, "it is not needed any more")),
+            (LogPosition(TERM + 1, 10), (Code.FAILED_PRECONDITION, "the snapshot is of term 5, here is term 6")),
         ],
     )
     def test_what_the_core_would_refuse_is_not_waited_for(
-        self, receiver: ReceiverUnderTest, checkpoint: Path, standing: LogStanding, ended: tuple[Code, str]
+        self, receiver: ReceiverUnderTest, checkpoint: Path, standing: LogPosition, ended: tuple[Code, str]
     ) -> None:
         """The entries came another way, or there is a new leader."""
         sender = SenderUnderTest(receiver)
@@ -337,7 +337,7 @@ class TestResumed:
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), checkpoint))
         sender.lose()
-        receiver.standing = LogStanding(TERM, INDEX)
+        receiver.standing = LogPosition(TERM, INDEX)
         receiver.receiver.tick()
         assert receiver.names() == []
 

@@ -21,8 +21,8 @@ from kvorum.node.raft.snapshots import sender as sender_module
 from kvorum.node.raft.snapshots import sender_pool as sending_module
 from kvorum.node.raft.snapshots import transfer
 from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES, Done
-from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, Sending
-from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SnapshotSending, pause_after
+from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, SnapshotUpload
+from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SenderPool, pause_after
 from kvorum.node.raft.snapshots.thread import OneThread
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_place
 from kvorum.node.snapshot_files import RECEIVED, RECEIVING, place
@@ -113,7 +113,7 @@ class Leader:
             return peer_channel(follower.way.url, None, SNAPSHOT_CLIENT_LIMITS)
 
         metadata = PeerIdentity(CLUSTER, LEADER).metadata(FOLLOWER)
-        self.sending = Sending(str(checkpoint), encoded(message or snap()), [dial], metadata, self.log.logger)
+        self.sending = SnapshotUpload(str(checkpoint), encoded(message or snap()), [dial], metadata, self.log.logger)
 
 
 @pytest.fixture
@@ -288,7 +288,7 @@ def test_the_time_in_which_the_receiver_took_data_is_no_standstill(
 
     async def test() -> None:
         dial = cast(Callable[[], Channel], lambda: channels.pop(0))
-        sending = Sending(str(checkpoint), encoded(snap()), [dial], {}, Lines().logger)
+        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [dial], {}, Lines().logger)
         with pytest.raises(IndexError):  # it goes on as long as there are channels
             await sending.run()
 
@@ -297,7 +297,7 @@ def test_the_time_in_which_the_receiver_took_data_is_no_standstill(
 
 def test_a_member_without_a_url(checkpoint: Path) -> None:
     async def test() -> None:
-        sending = Sending(str(checkpoint), encoded(snap()), [], {}, Lines().logger)
+        sending = SnapshotUpload(str(checkpoint), encoded(snap()), [], {}, Lines().logger)
         with pytest.raises(SendFailed, match="no URL"):
             await sending.run()
 
@@ -338,7 +338,7 @@ class Processes:
         self.told: list[tuple[int, bool]] = []
         self.log = Lines()
         self.urls = {FOLLOWER: [follower.way.url]}
-        self.sending = SnapshotSending(
+        self.sending = SenderPool(
             identity=PeerIdentity(CLUSTER, LEADER),
             tls=tls,
             urls=lambda member: self.urls.get(member, [follower.way.url]),

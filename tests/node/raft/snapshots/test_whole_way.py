@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 
-from kvorum.node.apply.host.checkpoint_info import read_apart
+from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.host.host import ProcessHost
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.store import Store
@@ -40,8 +40,8 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
             leader.database,
             str(tmp_path / "leader" / "snap"),
             Lines().logger,
-            run_aside=aside,
-            read=read_apart,
+            run_in_thread=aside,
+            read=read_in_subprocess,
             now=asyncio.get_running_loop().time,
             free_bytes=lambda: 1 << 40,
             took=lambda _: None,

@@ -4,9 +4,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.guard import Guard
-from kvorum.node.apply.machine.auth.users import Users
-from kvorum.node.links.requests import Known, Op, pack_user
+from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.links.requests import AuthMethod, Op, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.ranges import FROM_KEY
@@ -34,7 +34,7 @@ class Leases:
 @pytest.fixture(scope="module")
 def guard():
     """ann may read r to s and write w to x."""
-    users = Users([])
+    users = AuthStore([])
     for request in (
         *(rpc.AuthUserAddRequest(name=name) for name in ("root", "ann", "bob")),
         rpc.AuthUserGrantRoleRequest(user="root", role="root"),
@@ -45,11 +45,11 @@ def guard():
         rpc.AuthEnableRequest(),
     ):
         users.execute(request)
-    return Guard(users, Leases())
+    return Authorizer(users, Leases())
 
 
 def answer(guard, op, request, name="ann"):
-    asks = pack_user(name, 0, Known.CERTIFICATE) if name else b""
+    asks = pack_user(name, 0, AuthMethod.CERTIFICATE) if name else b""
     try:
         guard.check(op, asks, request.SerializeToString())
     except ApiError as error:
@@ -159,7 +159,7 @@ def test_the_fields_come_first(guard):
 
 def test_a_signed_token_of_a_later_revision_does_for_writes_alone(guard):
     """A14."""
-    asks = pack_user("ann", 1 << 40, Known.CLAIM)
+    asks = pack_user("ann", 1 << 40, AuthMethod.CLAIM)
     guard.check(Op.PUT, asks, rpc.PutRequest(key=b"w").SerializeToString())
     for op, request in ((Op.RANGE, rpc.RangeRequest(key=b"r")), (Op.TXN_READ, txn_op([range_op(b"r")]).request_txn)):
         with pytest.raises(ApiError, match=errors.AUTH_OLD_REVISION.message):

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.apply.machine.auth.permissions import Intervals, Rights
+from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.ranges import FROM_KEY, covers
@@ -74,7 +74,7 @@ def test_the_keys_of_a_lease_are_not_looked_at_again():
 
 
 def test_kinds_of_permissions():
-    rights = Rights(
+    rights = Permissions(
         False,
         [
             Permission(permType=Permission.READ, key=b"r"),
@@ -91,10 +91,10 @@ def test_kinds_of_permissions():
 @pytest.mark.parametrize("end", [b"", b"m", FROM_KEY])
 def test_a_permission_without_a_key_allows_nothing(end):
     """X27."""
-    rights = Rights(False, [Permission(permType=Permission.READWRITE, range_end=end)])
+    rights = Permissions(False, [Permission(permType=Permission.READWRITE, range_end=end)])
     assert not rights.may_read(b"a")
     assert not rights.may_write(b"a")
 
 
 def test_root_may_do_everything():
-    assert Rights(True, []).may_write(b"\0", FROM_KEY)
+    assert Permissions(True, []).may_write(b"\0", FROM_KEY)

@@ -1,8 +1,8 @@
 """Users and roles as the reference's files have them."""
 
 from kvorum.node.apply.machine.auth.rows import from_backend, to_backend
-from kvorum.node.apply.machine.auth.users import Users
-from kvorum.node.links.requests import Known
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.links.requests import AuthMethod
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from tests.node.apply.machine.auth.test_users import H1, Kept, asks, grant
@@ -30,15 +30,15 @@ def test_the_buckets_are_those_of_the_format():
 def test_there_and_back_only_tokens_are_lost():
     kept = filled()
     buckets = to_backend(sorted(kept.rows.items()))
-    again = Users(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
+    again = AuthStore(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
     assert (again.enabled, again.revision) == (True, 5)
     assert again.names() == kept.users.names()
     assert again.permissions_of("r") == kept.users.permissions_of("r")
     again.check_login("root", b"h1")
-    again.check_root(asks("root", 5, Known.LOGIN))
+    again.check_root(asks("root", 5, AuthMethod.LOGIN))
 
 
 def test_a_file_without_users():
     assert to_backend([]) == {b"auth": [], b"authRoles": [], b"authUsers": []}
-    nobody = Users(from_backend([], [], []))
+    nobody = AuthStore(from_backend([], [], []))
     assert (nobody.enabled, nobody.revision) == (False, 1)

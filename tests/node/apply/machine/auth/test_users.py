@@ -4,8 +4,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.users import Users
-from kvorum.node.links.requests import OWN, Known, pack_refused, pack_user
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.links.requests import OWN, AuthMethod, pack_refused, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.ranges import FROM_KEY
@@ -16,7 +16,7 @@ class Kept:
 
     def __init__(self):
         self.rows = {}
-        self.users = Users([])
+        self.users = AuthStore([])
 
     def __call__(self, request):
         for key, value in self.users.execute(request):
@@ -33,7 +33,7 @@ class Kept:
         return caught.value.status
 
     def reopened(self):
-        return Users(sorted(self.rows.items()))
+        return AuthStore(sorted(self.rows.items()))
 
 
 READ, WRITE = Permission.READ, Permission.WRITE
@@ -41,7 +41,7 @@ H1, H2 = "aDE=", "aDI="
 """Hashes as requests have them: of h1 and h2."""
 
 
-def asks(name, revision=0, known=Known.CERTIFICATE):
+def asks(name, revision=0, known=AuthMethod.CERTIFICATE):
     return pack_user(name, revision, known)
 
 
@@ -172,7 +172,7 @@ def outcome(users, who):
 def test_a_token_ends_with_the_password_the_user_or_the_time_of_users(kept):
     """A11, whatever happened since, and on every member alike: what decides lies in the rows."""
     kept(rpc.AuthEnableRequest())
-    token = asks("ann", kept.users.revision, Known.LOGIN)
+    token = asks("ann", kept.users.revision, AuthMethod.LOGIN)
     kept(rpc.AuthRoleAddRequest(name="more"))
     assert outcome(kept.users, token) is None, "changes of roles leave it"
     for change in (
@@ -187,7 +187,7 @@ def test_a_token_ends_with_the_password_the_user_or_the_time_of_users(kept):
         for request in change:
             kept(request)
         assert outcome(kept.users, token) == outcome(kept.reopened(), token) == errors.INVALID_AUTH_TOKEN
-        token = asks("ann", kept.users.revision, Known.LOGIN)
+        token = asks("ann", kept.users.revision, AuthMethod.LOGIN)
         assert outcome(kept.users, token) is outcome(kept.reopened(), token) is None
     kept(rpc.AuthUserDeleteRequest(name="ann"))
     assert outcome(kept.users, token) == errors.INVALID_AUTH_TOKEN
@@ -195,7 +195,7 @@ def test_a_token_ends_with_the_password_the_user_or_the_time_of_users(kept):
 
 def test_a_signed_token_is_good_for_one_revision(kept):
     kept(rpc.AuthEnableRequest())
-    ann, root = (asks(name, kept.users.revision, Known.CLAIM) for name in ("ann", "root"))
+    ann, root = (asks(name, kept.users.revision, AuthMethod.CLAIM) for name in ("ann", "root"))
     assert outcome(kept.users, ann) is None
     kept(rpc.AuthRoleAddRequest(name="more"))
     assert outcome(kept.users, ann) == outcome(kept.users, root) == errors.AUTH_OLD_REVISION
