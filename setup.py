@@ -1,9 +1,10 @@
-"""Mends the links in kvorum/ before setuptools looks for packages; all else about the package is in pyproject.toml.
+"""Repairs the symbolic links in kvorum/ before setuptools finds packages. The rest is in pyproject.toml.
 
-Zip files, and clones without core.symlinks, hold a link as a text that says where it leads. The package would be built
-without what lies there, and nobody told.
+Zip files, and clones without core.symlinks, store a link as a text file that holds its target. The package would then
+be built without the servers, and without an error.
 """
 
+import shutil
 from pathlib import Path
 
 from setuptools import setup
@@ -13,6 +14,9 @@ for name in ("gateway", "node", "proxy"):
     if link.is_file():
         target = link.read_text()
         link.unlink()
-        link.symlink_to(target)
+        try:
+            link.symlink_to(Path(target), target_is_directory=True)
+        except OSError:  # on Windows, creating links is a privilege
+            shutil.copytree(name, link)
 
 setup()

@@ -13,6 +13,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple, NoReturn
 
 from kvorum.cli.flags import BOOL, BadFlag, Flag, HelpRequested, ParsedFlags, parse
+from kvorum.runtime.platforms import known_signals, use_utf8_output
 
 EXIT_FAILED: Final = 1
 EXIT_BAD_FORMAT: Final = 4
@@ -226,6 +227,7 @@ def main(root: Command, run_it: Callable[[Command, Sequence[str]], int] = run) -
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed by whoever has started us
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  # for as long as the process lives
+    use_utf8_output()
     try:
         code = run_it(root, sys.argv[1:])
         sys.stdout.flush()
@@ -242,10 +244,10 @@ def _die_of(name: str) -> NoReturn:
     """End as programs do that know nothing of the signal: shells look at that."""
     import signal
 
-    number = signal.Signals[name]
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
-    os._exit(EXIT_FAILED)  # it is blocked
+    for number in known_signals(name):
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+    os._exit(EXIT_FAILED)  # the signal is blocked or unknown
 
 
 def _complain(text: str, code: int) -> int:

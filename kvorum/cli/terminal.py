@@ -6,6 +6,8 @@ import os
 from collections.abc import Sequence
 from typing import Final, TextIO
 
+from kvorum.runtime.platforms import terminal_has_escapes
+
 GREEN: Final = "32"
 RED: Final = "31"
 CYAN: Final = "36"
@@ -14,7 +16,7 @@ BOLD: Final = "1"
 
 def supports_escapes(stream: TextIO) -> bool:
     """Whether it is a terminal that interprets ANSI escape sequences."""
-    return stream.isatty() and os.environ.get("TERM", "") not in ("", "dumb")
+    return stream.isatty() and terminal_has_escapes()
 
 
 def has_colours(stream: TextIO) -> bool:

@@ -8,12 +8,17 @@ acknowledges as well; that alone would take the kernel a quarter of an hour.
 import socket
 from typing import Final, Protocol
 
+from kvorum.runtime.platforms import keepalive_options
+
 PROBE_S: Final = 30
 """Silence before the first probe, and between probes."""
 
 GONE_S: Final = 120
 """Silence after which the other end is gone: several probes may be lost before. Also how long a living client may leave
 its socket unread when the kernel holds data for it; then it has to connect again, so this must not be short."""
+
+TCP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
+_OPTIONS: Final = keepalive_options(PROBE_S, GONE_S)
 
 
 class Socket(Protocol):
@@ -27,9 +32,8 @@ class Socket(Protocol):
 
 def keep_alive(sock: Socket) -> None:
     """Have the kernel end the connection when its other end is gone. Unix sockets always know."""
-    if sock.family == socket.AF_UNIX:
+    if sock.family not in TCP_FAMILIES:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_S * 1000)
+    for option, value in _OPTIONS:
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)

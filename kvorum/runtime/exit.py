@@ -4,6 +4,8 @@ import os
 import signal
 import sys
 
+from kvorum.runtime.platforms import is_linux
+
 
 class StartFailed(Exception):
     """Member, proxy or gateway cannot start; the text is all that is said, and the exit status 1 (S17).
@@ -18,6 +20,8 @@ class StartFailed(Exception):
 
 def missing(package: str) -> str:
     """What to say when a command lacks a package. pip leaves out those that have no build for a Python so new."""
+    if not is_linux():
+        return "this command requires Linux"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     return f"this needs the package {package}, which is not installed; it may not be there for Python {version} yet"
 

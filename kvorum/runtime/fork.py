@@ -11,7 +11,8 @@ import signal
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.runtime.spawn import stop_signals_blocked
+from kvorum.runtime.platforms import signals_blocked
+from kvorum.runtime.spawn import STOP_SIGNALS
 
 if TYPE_CHECKING:  # the same code as multiprocess, which comes without types
     from multiprocessing import context, popen_fork, util
@@ -67,5 +68,5 @@ class ForkedProcess(context.ForkProcess):
 
     @staticmethod
     def _Popen(process_obj: "BaseProcess") -> popen_fork.Popen:
-        with stop_signals_blocked():
+        with signals_blocked(STOP_SIGNALS):
             return _Popen(process_obj)

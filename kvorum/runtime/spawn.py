@@ -10,9 +10,10 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
+
+from kvorum.runtime.platforms import signals_blocked
 
 if TYPE_CHECKING:  # the same code as multiprocess, which comes without types
     from multiprocessing import context, popen_spawn_posix, reduction, spawn, util
@@ -30,16 +31,6 @@ else:
 _WITHOUT_DILL: Final = "import sys; sys.modules['dill'] = None; import multiprocess.spawn; del sys.modules['dill']; "
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-
-
-@contextmanager
-def stop_signals_blocked() -> Iterator[None]:
-    """A child that is started meanwhile begins with them blocked."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 class _Popen(popen_spawn_posix.Popen):
@@ -105,5 +96,5 @@ class ChildProcess(context.SpawnProcess):
 
     @staticmethod
     def _Popen(process_obj: "BaseProcess") -> popen_spawn_posix.Popen:
-        with stop_signals_blocked():
+        with signals_blocked(STOP_SIGNALS):
             return _Popen(process_obj)

@@ -4,11 +4,13 @@ import asyncio
 import os
 from typing import Any
 
+from kvorum.runtime.platforms import SOCKETS_ARE_FILES
+
 
 def plain_descriptor(transport: asyncio.BaseTransport) -> int:
     """The descriptor to write to beside the transport; -1 where the transport has to encrypt."""
     sock: Any = transport.get_extra_info("socket")
-    if sock is None or transport.get_extra_info("ssl_object") is not None:
+    if sock is None or not SOCKETS_ARE_FILES or transport.get_extra_info("ssl_object") is not None:
         return -1
     descriptor: int = sock.fileno()
     return descriptor

@@ -4,15 +4,15 @@ import asyncio
 import socket
 from typing import Final
 
-from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.net.tcp_keepalive import TCP_FAMILIES, keep_alive
+from kvorum.runtime.platforms import unsent_limit_option
 
-TCP_NOTSENT_LOWAT: Final[int] = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
-"""Linux's number. A Python that was built with older headers, as conda's is, has no name for it."""
+TCP_NOTSENT_LOWAT: Final = unsent_limit_option()
 
 
 def prepare(transport: asyncio.BaseTransport, unsent_bytes: int) -> None:
     """Notice a peer that vanishes, and take only so much beyond what is under way to it. Unix sockets need neither."""
     sock: socket.socket = transport.get_extra_info("socket")
-    if sock.family != socket.AF_UNIX:
-        keep_alive(sock)
+    keep_alive(sock)
+    if sock.family in TCP_FAMILIES and TCP_NOTSENT_LOWAT is not None:
         sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, unsent_bytes)

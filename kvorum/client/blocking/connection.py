@@ -7,7 +7,6 @@ socket is in use, goes the usual way.
 from __future__ import annotations
 
 import os
-import select
 import socket
 import threading
 import time
@@ -19,6 +18,7 @@ from kvorum import __version__
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import Code
 from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.runtime.platforms import SOCKETS_ARE_FILES, readable_check, unix_family
 from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.limits import ClientLimits
@@ -112,8 +112,7 @@ class BlockingConnection:
             )
             self._socket.settimeout(None)
             self.wait_for(timeout_s)
-            self._arrivals = select.poll()  # unlike select it takes descriptors of any number
-            self._arrivals.register(self._socket, select.POLLIN)
+            self._is_readable = readable_check(self._socket)
             while not self.connection.ready:
                 self.flush()
                 self.take(self.read())
@@ -124,7 +123,7 @@ class BlockingConnection:
     @property
     def has_more(self) -> bool:
         """Whether something has come that was not read yet."""
-        return bool(self._arrivals.poll(0)) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
+        return bool(self._is_readable()) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
 
     @property
     def usable(self) -> bool:
@@ -132,7 +131,7 @@ class BlockingConnection:
         if time.monotonic() - self.used_at > IDLE_S:
             return False
         try:
-            while self._arrivals.poll(0):
+            while self._is_readable():
                 self.wait_for(NO_TIME_S)
                 self.take(self.read())
         except OSError:  # also TLS that wants more than has come
@@ -197,8 +196,8 @@ class BlockingConnection:
         data = connection.take()
         while data:
             try:  # a socket with a timeout polls before each send, which is rarely needed
-                sent = os.write(self._socket.fileno(), data) if self._tls is None else 0
-            except BlockingIOError:
+                sent = os.write(self._socket.fileno(), data) if self._tls is None and SOCKETS_ARE_FILES else 0
+            except OSError:  # full or broken: sendall waits or raises
                 sent = 0
             try:
                 if sent < len(data):
@@ -367,7 +366,7 @@ def _is_unix(endpoint: Endpoint) -> bool:
 
 def _connected(address: str, timeout_s: float | None) -> socket.socket:
     if address.startswith("unix:"):
-        local = socket.socket(socket.AF_UNIX)
+        local = socket.socket(unix_family())
         local.settimeout(timeout_s)
         local.connect(address.removeprefix("unix:"))
         return local

@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 from kvorum.client.exceptions import Closed
 from kvorum.errors import Code
+from kvorum.runtime.platforms import WAIT_SLICE_S, new_background_loop
 
 T = TypeVar("T")
 
@@ -74,7 +75,8 @@ class _Job(Generic[T]):
 
     def wait(self) -> T:
         """Signals are let in: a lock that is waited for without a time can be interrupted."""
-        self._done.acquire()
+        while not self._done.acquire(True, WAIT_SLICE_S or -1):
+            pass
         if self._error is not None:
             raise self._error
         return self._result  # type: ignore[return-value]
@@ -129,7 +131,7 @@ class LoopThread(LoopRunner):
     """An event loop in a thread of its own."""
 
     def __init__(self) -> None:
-        super().__init__(asyncio.new_event_loop())
+        super().__init__(new_background_loop())
         self._thread = threading.Thread(target=self._run, name="kvorum-client", daemon=True)
         self._thread.start()
 

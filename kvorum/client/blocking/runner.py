@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import weakref
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.exceptions import Closed
 from kvorum.errors import Code
+from kvorum.runtime.platforms import after_fork
 
 if TYPE_CHECKING:
     from kvorum.client.blocking.gevent_loop import GeventLoop
@@ -117,4 +117,4 @@ def _after_fork() -> None:
         runner.forked()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

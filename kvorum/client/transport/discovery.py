@@ -9,10 +9,10 @@ from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
 from kvorum.net.resolver import ResolveFailed
 from kvorum.net.srv import Services, client_services
 from kvorum.runtime.exit import StartFailed
-from kvorum.telemetry.log import Logger
+from kvorum.wire.log import Log
 
 
-def discover(domain: str, suffix: str, insecure: bool, services: Services, log: Logger) -> tuple[Endpoint, ...]:
+def discover(domain: str, suffix: str, insecure: bool, services: Services, log: Log) -> tuple[Endpoint, ...]:
     """All that the domain names, the most preferred first. Raises StartFailed when there is none."""
     try:
         records = client_services(domain, suffix, services)

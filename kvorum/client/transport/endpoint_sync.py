@@ -11,7 +11,7 @@ from kvorum.client.transport.replies import read_as
 from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import MEMBER_LIST
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, MemberListResponse
-from kvorum.telemetry.log import Logger
+from kvorum.wire.log import Log
 
 REQUEST: Final = MemberListRequest(linearizable=True).SerializeToString()
 
@@ -31,7 +31,7 @@ def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
 class EndpointSync:
     """Asks each `interval_s`. A list that cannot be had, or is empty, changes nothing."""
 
-    def __init__(self, upstream: Upstream, interval_s: float, logger: Logger) -> None:
+    def __init__(self, upstream: Upstream, interval_s: float, logger: Log) -> None:
         self._upstream = upstream
         self._interval_s = interval_s
         self._logger = logger

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
 
+from kvorum.runtime.platforms import unix_family
 from kvorum.urls import split_host_port
 
 
@@ -35,6 +36,8 @@ _SCHEMES: Final = {"http": False, "https": True, "unix": False, "unixs": True}
 
 def parse_endpoint(text: str) -> Endpoint:
     """Read `host:port`, `http[s]://host:port` or `unix[s]://PATH`. Raises ValueError."""
+    if text.startswith(("unix:", "unixs://")):
+        unix_family()  # raises where there are no Unix sockets
     scheme, mark, rest = text.partition("://")
     secure: bool | None = None
     if mark:

@@ -19,6 +19,7 @@ from kvorum.cli.quoting import quoted
 from kvorum.ctl.metrics import read_metrics, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
+from kvorum.runtime.platforms import signals_blocked
 
 EXIT_NOT_EMPTY: Final = 3
 
@@ -181,12 +182,11 @@ def carry_out(all_shares: Sequence[WorkerLoad], stop: StopEvent) -> WriteResults
     from multiprocessing import get_context
 
     # A terminal sends Ctrl-C to all of them: it is for the first process, which tells the others by `stop`.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    try:
-        with ProcessPoolExecutor(len(all_shares), get_context("spawn"), _stop_by, (stop,)) as pool:
-            found = list(pool.map(_share, all_shares))
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    with (
+        signals_blocked(SIGNALS),
+        ProcessPoolExecutor(len(all_shares), get_context("spawn"), _stop_by, (stop,)) as pool,
+    ):
+        found = list(pool.map(_share, all_shares))
     errors = sum([times.errors for times in found], Counter[str]())
     return WriteResults(
         [took_s for times in found for took_s in times.took_s], errors, max(times.all_s for times in found)
@@ -200,6 +200,7 @@ _stop: StopEvent = threading.Event()
 def _stop_by(stop: StopEvent) -> None:
     global _stop
     _stop = stop
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # for systems that cannot block it
 
 
 def _share(share: WorkerLoad, stop: StopEvent | None = None) -> WriteResults:

@@ -7,12 +7,12 @@ import signal
 import subprocess
 import sys
 import threading
-from contextlib import suppress
 from typing import Final
 
 from kvorum.cli.commands import EXIT_FAILED, reason
 from kvorum.ctl.subcommands.lock_session import LockSession
 from kvorum.errors import ApiError
+from kvorum.runtime.platforms import known_signals, signal_process_group
 
 WATCH_AFTER_S: Final = 0.1
 """A program that exits sooner does not pay for a watch of the lock's key."""
@@ -40,8 +40,8 @@ def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
         sys.stderr.write(f"Error: {reason(error)}\n")
         return EXIT_FAILED
     if terminate_on_loss:
-        for forwarded in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
-            signal.signal(forwarded, lambda number, _frame: _signal_group(child, number))
+        for forwarded in known_signals("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT"):
+            signal.signal(forwarded, lambda number, _frame: signal_process_group(child.pid, number))
     else:
         signal.signal(signal.SIGTERM, lambda *_: child.terminate())
     exited = threading.Event()
@@ -50,7 +50,7 @@ def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
     code = child.wait()
     exited.set()
     if terminate_on_loss and held.lost.is_set():
-        _signal_group(child, signal.SIGKILL)  # children that outlive the program
+        signal_process_group(child.pid)  # children that outlive the program
     if code:
         sys.stderr.write(f"Error: {f'exit status {code}' if code > 0 else f'signal: {signal.strsignal(-code)}'}\n")
     return code if code >= 0 else EXIT_FAILED
@@ -77,14 +77,9 @@ def _handle_loss(held: LockSession, exited: threading.Event, child: subprocess.P
     try:
         _warn("the lock was lost; terminating the program")
     finally:  # also if stderr is closed
-        _signal_group(child, signal.SIGTERM)
+        signal_process_group(child.pid, signal.SIGTERM)
         if not exited.wait(KILL_AFTER_S):
-            _signal_group(child, signal.SIGKILL)
-
-
-def _signal_group(child: subprocess.Popen[bytes], number: int) -> None:
-    with suppress(ProcessLookupError):  # all have exited
-        os.killpg(child.pid, number)
+            signal_process_group(child.pid)
 
 
 def _warn(text: str) -> None:

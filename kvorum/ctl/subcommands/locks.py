@@ -11,6 +11,7 @@ from kvorum.ctl.signals import Stopped, stoppable
 from kvorum.ctl.subcommands.lock_session import LockSession, leaders
 from kvorum.ctl.text.printers import fields_range, simple_range
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
+from kvorum.runtime.platforms import WAIT_SLICE_S
 
 TERM_TTL_S: Final = 60
 """How long a leader that dies still counts as one."""
@@ -36,7 +37,8 @@ def _hold(session: Session, held: LockSession, program: list[str], lost: str) ->
                 held.acquire()
                 if not program:
                     _show(session, held.key)
-                    held.lost.wait()
+                    while not held.lost.wait(WAIT_SLICE_S):
+                        pass
                     raise CommandFailed(lost)
             except Stopped:
                 if not held.locked:

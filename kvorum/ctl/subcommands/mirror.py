@@ -7,9 +7,9 @@ transaction also writes how far the mirror is, and the next run goes on exactly 
 from __future__ import annotations
 
 import asyncio
-import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -25,6 +25,7 @@ from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.session import Session, access, connect, failed, raw
 from kvorum.ctl.settings import Tls, user_from
 from kvorum.ctl.subcommands.mirror_leases import PAUSE_S, MirrorLeases, for_each, patiently
+from kvorum.ctl.subcommands.scratch import on_first_signal
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 
 TXN_BYTES: Final = 1024 * 1024
@@ -463,11 +464,9 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
         mirror = Mirror(source, there, how)
         working = asyncio.ensure_future(mirror.run())
         telling = asyncio.ensure_future(_tell(mirror, session))
-        if how.check:
-            for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, working.cancel)
         try:
-            await asyncio.wait([working])
+            with on_first_signal(working.cancel) if how.check else nullcontext():
+                await asyncio.wait([working])
             if not working.cancelled():
                 working.result()
             if not how.check:

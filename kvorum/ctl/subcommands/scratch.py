@@ -11,6 +11,7 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.ctl.session import Session, connect, failed, raw
 from kvorum.ranges import end_of_prefix
+from kvorum.runtime.platforms import signal_handler
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 BATCH_KEYS: Final = 1000
@@ -34,7 +35,7 @@ async def open_client(session: Session, endpoint: str | None = None) -> AsyncIte
 
 
 @contextmanager
-def on_first_signal(stop: Callable[[], None]) -> Iterator[None]:
+def on_first_signal(stop: Callable[[], object]) -> Iterator[None]:
     """SIGINT or SIGTERM calls `stop`. A second one kills the process, which may be waiting for a lost cluster."""
 
     def handle() -> None:
@@ -43,13 +44,8 @@ def on_first_signal(stop: Callable[[], None]) -> Iterator[None]:
             signal.signal(number, signal.SIG_DFL)
 
     loop = asyncio.get_running_loop()
-    for number in SIGNALS:
-        loop.add_signal_handler(number, handle)
-    try:
+    with signal_handler(loop, signal.SIGINT, handle), signal_handler(loop, signal.SIGTERM, handle):
         yield
-    finally:
-        for number in SIGNALS:
-            loop.remove_signal_handler(number)
 
 
 async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) -> int:

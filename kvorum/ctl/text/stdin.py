@@ -7,6 +7,7 @@ import sys
 from typing import Final
 
 from kvorum.cli.commands import CommandFailed
+from kvorum.runtime.platforms import read_hidden
 
 EXIT_BAD_INPUT: Final = 3
 
@@ -31,23 +32,6 @@ def line() -> str:
 def ask(prompt: str) -> str:
     """One line, without its end; empty at the end of the input."""
     if not sys.stdin.isatty():
-        _say(prompt + "\n")  # so that what is printed next begins a line
+        print(prompt, flush=True)  # so that what is printed next begins a line
         return line().rstrip("\r\n")
-    import termios
-
-    descriptor = sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
-    silent = [*before]
-    silent[3] &= ~termios.ECHO
-    try:
-        termios.tcsetattr(descriptor, termios.TCSAFLUSH, silent)  # drops what was typed so far, so it comes first
-        _say(prompt)
-        return line().rstrip("\r\n")
-    finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
-        _say("\n")
-
-
-def _say(text: str) -> None:
-    sys.stdout.write(text)
-    sys.stdout.flush()
+    return read_hidden(prompt, line).rstrip("\r\n")
