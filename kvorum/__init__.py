@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from kvorum.client.recipes.live import AsyncLive
     from kvorum.client.recipes.locks import AsyncLock, AsyncTerm
     from kvorum.client.recipes.mirror import AsyncMirror
-    from kvorum.client.recipes.naming import Address, AsyncService
+    from kvorum.client.recipes.naming import Address, AsyncService, Instances
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
     from kvorum.client.recipes.stm import AsyncAttempt
     from kvorum.client.settings import TLS
@@ -75,10 +75,10 @@ __all__ = [
     "AsyncLease", "AsyncLive", "AsyncLock", "AsyncMirror", "AsyncPriorityQueue", "AsyncQueue", "AsyncService",
     "AsyncTerm", "AsyncWatch", "AsyncWatchReplies", "Attempt", "AuthError", "Barrier", "Busy", "Change", "Client",
     "ClientLimits", "Closed", "Compacted", "Condition", "Conflict", "Corrupt", "Delete", "Deleted", "Done",
-    "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "InvalidRequest", "Key", "KeyValue", "Lease",
-    "LeaseInfo", "LeaseNotFound", "Live", "Lock", "LockError", "LockLost", "LockTimeout", "LoginFailed", "Member",
-    "Mirror", "NoSpace", "NotLeader", "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue", "Put",
-    "Queue", "Refused", "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn",
+    "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "Instances", "InvalidRequest", "Key", "KeyValue",
+    "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock", "LockError", "LockLost", "LockTimeout", "LoginFailed",
+    "Member", "Mirror", "NoSpace", "NotLeader", "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue",
+    "Put", "Queue", "Refused", "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn",
     "Unavailable", "Watch", "WatchReplies", "Written", "exists", "missing",
 ]  # fmt: skip
 
@@ -102,7 +102,7 @@ _MODULES: Final = {
     "kvorum.client.recipes.barriers": "AsyncBarrier AsyncDoubleBarrier",
     "kvorum.client.recipes.mirror": "AsyncMirror",
     "kvorum.client.recipes.queues": "AsyncPriorityQueue AsyncQueue",
-    "kvorum.client.recipes.naming": "Address AsyncService",
+    "kvorum.client.recipes.naming": "Address AsyncService Instances",
     "kvorum.client.watch": "AsyncWatch AsyncWatchReplies",
     "kvorum.client.exceptions": (
         "AuthError Busy Closed Compacted Conflict Corrupt EtcdError FutureRevision InvalidRequest LeaseNotFound "

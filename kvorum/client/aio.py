@@ -58,6 +58,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         token: str | None = None,
         timeout: float | None = DEFAULT_TIMEOUT_S,
         limits: ClientLimits | None = None,
+        auto_sync: float | None = None,
     ) -> None:
         """`endpoints`: `host:port` or URLs, in a list or with commas. `timeout`: seconds for each call that does not
         say its own; None: any time. `limits`: of its connections, see `kvorum.wire.limits`. Raises ValueError for what
@@ -65,7 +66,16 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         from kvorum.client.core import Core
 
         self._core: Core = Core(
-            Settings(endpoints, tls=tls, user=user, password=password, token=token, timeout_s=timeout, limits=limits)
+            Settings(
+                endpoints,
+                tls=tls,
+                user=user,
+                password=password,
+                token=token,
+                timeout_s=timeout,
+                limits=limits,
+                auto_sync_s=auto_sync,
+            )
         )
         self._renewals: LeaseRenewer | None = None
 

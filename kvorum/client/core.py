@@ -58,7 +58,8 @@ class Core:
     """Calls to the cluster, as coroutines."""
 
     def __init__(self, settings: Settings) -> None:
-        self._endpoints = settings.endpoints
+        self._settings = settings
+        self._sync: asyncio.Task[None] | None = None
         self._dialing = DialOptions(settings.limits, tls=settings.context, server_name=settings.server_name)
         self.timeout_s = settings.timeout_s
         self._identity = settings.identity
@@ -74,7 +75,7 @@ class Core:
     @property
     def endpoints(self) -> tuple[str, ...]:
         """Where it may connect."""
-        known = self._endpoints if self._upstream is None else tuple(self._upstream.endpoints.all)
+        known = self._settings.endpoints if self._upstream is None else tuple(self._upstream.endpoints.all)
         return tuple(endpoint.address for endpoint in known)
 
     @property
@@ -85,8 +86,13 @@ class Core:
         loop = asyncio.get_running_loop()
         if self._upstream is None:
             self._loop = loop
-            self._upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dialing, PythonLog())
+            self._upstream = Upstream(Endpoints(self._settings.endpoints, random.choice), self._dialing, PythonLog())
             self._silence = FailureDetector(self._upstream)
+            if self._settings.auto_sync_s is not None:
+                from kvorum.client.auto_sync import follow_members
+
+                self._settings.must_start_sync = False
+                self._sync = loop.create_task(follow_members(self, self._settings, self._settings.auto_sync_s))
         elif self._loop is not loop:
             raise RuntimeError("this client belongs to another event loop: make one in each")
         return self._upstream
@@ -100,15 +106,17 @@ class Core:
         self._closed = True
         if self._silence is not None:
             self._silence.close()
-        if self._login is not None:
-            self._login.cancel()
+        for task in (self._login, self._sync):
+            if task is not None:
+                task.cancel()
         if self._upstream is not None:
             await self._upstream.close()
 
     def forget(self) -> object:
         """See AsyncClient."""
-        kept = (self._upstream, self._loop, self._silence, self._login, self._tidying)
-        self._upstream = self._loop = self._silence = self._login = None
+        kept = (self._upstream, self._loop, self._silence, self._login, self._sync, self._tidying)
+        self._upstream = self._loop = self._silence = self._login = self._sync = None
+        self._settings.must_start_sync = self._settings.auto_sync_s is not None
         self._tidying = set()
         return kept
 
@@ -186,7 +194,7 @@ class Core:
             if again and endpoint is None and (give_up_at is None or upstream.now() + pause_s < give_up_at):
                 if outcome.head is not None:
                     refusal = outcome
-                if len(self._endpoints) > 1 and outcome.sent:
+                if len(self._settings.endpoints) > 1 and outcome.sent:
                     self.avoid(outcome.channel.address)
                 await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)

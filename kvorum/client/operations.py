@@ -32,7 +32,7 @@ class Put:
 
     key: Text
     value: Text
-    lease: LeaseId = 0
+    lease: LeaseId | None = 0
     previous: bool = False
     """Whether the result has what it replaced."""
 

@@ -88,10 +88,10 @@ def range_request(
     return request
 
 
-def put_request(key: Text, value: Text, lease: LeaseId, previous: bool) -> rpc.PutRequest:
+def put_request(key: Text, value: Text, lease: LeaseId | None, previous: bool) -> rpc.PutRequest:
     """A write as the API has it. What is not given is not set either, which takes half the time."""
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value))
-    if lease != 0:
+    if lease != 0 and lease is not None:
         request.lease = lease_id(lease)
     if previous:
         request.prev_kv = True

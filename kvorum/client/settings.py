@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.client.credentials import Credentials
@@ -65,7 +65,14 @@ class Settings:
         token: str | None,
         timeout_s: float | None,
         limits: ClientLimits | None,
+        auto_sync_s: float | None = None,
     ) -> None:
+        if auto_sync_s is not None and (isinstance(auto_sync_s, bool) or not auto_sync_s > 0):
+            raise ValueError(f"auto_sync must be a positive number of seconds, or None; got {auto_sync_s!r}")
+        self.auto_sync_s = auto_sync_s
+        self.must_start_sync = auto_sync_s is not None
+        """Auto-sync is enabled, but no event loop runs it yet."""
+        self.on_sync: Callable[[Sequence[Endpoint]], None] | None = None
         self.endpoints = read_endpoints(endpoints, tls)
         self.identity = Credentials(user, password, token)
         self.timeout_s = timeout_s

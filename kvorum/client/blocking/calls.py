@@ -104,7 +104,7 @@ class BlockingCalls:
         key: Text,
         value: Text,
         *,
-        lease: LeaseId = 0,
+        lease: LeaseId | None = 0,
         previous: bool = False,
         if_revision: int | None = None,
         if_value: Text | None = None,

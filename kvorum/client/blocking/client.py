@@ -70,12 +70,20 @@ class Client(BlockingCalls):
         token: str | None = None,
         timeout: float | None = DEFAULT_TIMEOUT_S,
         limits: ClientLimits | None = None,
+        auto_sync: float | None = None,
     ) -> None:
         """`endpoints`: `host:port` or URLs, in a list or with commas. `timeout`: seconds for each call that does not
         say its own; None: any time. `limits`: of its connections, see `kvorum.wire.limits`. Raises ValueError for what
         does not fit together, OSError for a file of `tls` that cannot be used."""
         self._settings = Settings(
-            endpoints, tls=tls, user=user, password=password, token=token, timeout_s=timeout, limits=limits
+            endpoints,
+            tls=tls,
+            user=user,
+            password=password,
+            token=token,
+            timeout_s=timeout,
+            limits=limits,
+            auto_sync_s=auto_sync,
         )
         self._runner = Runner(self._close_inner, self._forget)
         self._owns_runner = True
@@ -324,7 +332,7 @@ class Client(BlockingCalls):
         from kvorum.client.blocking.watch_connection import WatchConnections
 
         core = self._core
-        if not isinstance(core, FastPathCore):
+        if not isinstance(core, FastPathCore) or self._settings.auto_sync_s is not None:
             return None
         lines = WatchConnections(self._settings, core, self._run)
         core.direct.on_silent = lines.leave

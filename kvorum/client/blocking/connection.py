@@ -244,6 +244,7 @@ class ConnectionPool:
         self._lock = threading.Lock()
         self._line: BlockingConnection | None = None
         self._not_before = 0.0
+        self._replacement: Sequence[Endpoint] = ()
         self._named: dict[Endpoint, ConnectionPool] = {}
         self.on_silent: Callable[[str], object] = _untold_silence
         """Called with the address of a member that has fallen silent."""
@@ -287,6 +288,10 @@ class ConnectionPool:
         finally:
             self._lock.release()
 
+    def replace(self, endpoints: Sequence[Endpoint]) -> None:
+        """Switches to these endpoints at the next call. Safe from any thread."""
+        self._replacement = endpoints
+
     def avoid(self, address: str) -> None:
         """An endpoint has answered that it does not serve: the next in turn."""
         if self._lock.acquire(blocking=False):
@@ -317,6 +322,8 @@ class ConnectionPool:
         self, path: str, message: bytes, fields: Fields, timeout_s: float | None, repeatable: bool
     ) -> CallResult | None:
         now = time.monotonic()
+        if self._replacement:
+            self._take_replacement()
         several = len(self._endpoints) > 1
         line = self._line
         if line is not None and not line.usable:
@@ -347,6 +354,16 @@ class ConnectionPool:
                 return CallResult(Code.DEADLINE_EXCEEDED, "context deadline exceeded", b"", address)
             return CallResult(Code.UNAVAILABLE, str(error), b"", address)
         return None if line.refused else CallResult(call.code, call.text, call.reply or b"", address)
+
+    def _take_replacement(self) -> None:
+        import random
+
+        endpoints, self._replacement = self._replacement, ()
+        if self.current not in endpoints:
+            self._drop()
+        added = [endpoint for endpoint in endpoints if endpoint not in self._endpoints]
+        random.shuffle(added)
+        self._endpoints = [endpoint for endpoint in self._endpoints if endpoint in endpoints] + added
 
     def _fail(self) -> None:
         """The endpoint is of no use now: the next in turn, and not at once."""

@@ -49,6 +49,7 @@ class FastPathCore:
         self._loop = loop
         self._whole = whole
         self.direct = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
+        settings.on_sync = self.direct.replace
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -63,6 +64,8 @@ class FastPathCore:
 
     async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         left: float | EllipsisType | None = timeout
+        if self._settings.must_start_sync and not self._loop.here:
+            await to_the_loop()
         if not self._loop.here:
             limit_s = self.limit(timeout)
             began = time.monotonic()

@@ -14,7 +14,7 @@ from kvorum.client.interfaces import Timeout
 from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
 from kvorum.client.recipes.live import AsyncLive
 from kvorum.client.recipes.mirror import AsyncMirror
-from kvorum.client.recipes.naming import Address, AsyncService
+from kvorum.client.recipes.naming import AsyncService, Instances
 from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
 from kvorum.client.recipes.stm import AsyncAttempt, Attempts, Level
 from kvorum.client.requests import LeaseId
@@ -156,7 +156,7 @@ class Service:
         self._inner = inner
 
     def add(
-        self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId = 0, timeout: Timeout = ...
+        self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
     ) -> None:
         """Tell where an instance listens; with a lease only while that lives."""
         self._runner.run(self._inner.add(instance, address, metadata=metadata, lease=lease, timeout=timeout))
@@ -165,11 +165,11 @@ class Service:
         """An instance is no longer there."""
         self._runner.run(self._inner.remove(instance, timeout=timeout))
 
-    def instances(self, *, timeout: Timeout = ...) -> Mapping[bytes, Address]:
+    def instances(self, *, timeout: Timeout = ...) -> Instances:
         """All there are, by name."""
         return self._runner.run(self._inner.instances(timeout=timeout))
 
-    def watch(self) -> Iterator[Mapping[bytes, Address]]:
+    def watch(self) -> Iterator[Instances]:
         """All there are now, then again after each change."""
         return self._runner.each(self._inner.watch())
 

@@ -84,7 +84,7 @@ class KeyCalls:
         key: Text,
         value: Text,
         *,
-        lease: LeaseId = 0,
+        lease: LeaseId | None = 0,
         previous: bool = False,
         if_revision: int | None = None,
         if_value: Text | None = None,

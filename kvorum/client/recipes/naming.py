@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +29,20 @@ class Address:
     """What it says of itself, as JSON can hold it."""
 
 
+class Instances(dict[bytes, Address]):
+    """A service's instances by name. Lookups accept `str` or `bytes`; iteration yields `bytes`."""
+
+    def __getitem__(self, name: Text) -> Address:
+        return super().__getitem__(to_bytes(name))
+
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str | bytes) and super().__contains__(to_bytes(name))
+
+    def get(self, name: Text, default: Any = None, /) -> Address | Any:
+        """The instance's address, or `default`."""
+        return super().get(to_bytes(name), default)
+
+
 class AsyncService:
     """The instances of one service, by names of their own choice."""
 
@@ -38,7 +52,7 @@ class AsyncService:
         self._prefix = self.name + b"/"
 
     async def add(
-        self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId = 0, timeout: Timeout = ...
+        self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
     ) -> None:
         """Tell where an instance listens; with a lease only while that lives."""
         if not address:
@@ -52,15 +66,15 @@ class AsyncService:
         request = rpc.DeleteRangeRequest(key=self._prefix + to_bytes(instance))
         await self._core.ask(api.DELETE_RANGE, request, timeout=timeout)
 
-    async def instances(self, *, timeout: Timeout = ...) -> Mapping[bytes, Address]:
+    async def instances(self, *, timeout: Timeout = ...) -> Instances:
         """All there are, by name."""
-        return (await self._read(timeout))[0]
+        return Instances((await self._read(timeout))[0])
 
-    async def watch(self) -> AsyncIterator[Mapping[bytes, Address]]:
+    async def watch(self) -> AsyncIterator[Instances]:
         """All there are now, then again after each change."""
         while True:
             found, revision = await self._read(...)
-            yield dict(found)
+            yield Instances(found)
             first, last = span(prefix=self._prefix)
             replies = AsyncWatchReplies(
                 self._core,
@@ -76,7 +90,7 @@ class AsyncService:
                             found.pop(name, None)
                         else:
                             found[name] = address
-                    yield dict(found)
+                    yield Instances(found)
             except Compacted:
                 continue
             finally:
