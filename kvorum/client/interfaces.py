@@ -48,6 +48,11 @@ MARGIN: Final = 0.1
 """A lease counts as lost when so much of its time, a second at most, is left: who has a lock by it must stop first."""
 
 
+def renew_at(asked_at: float, ttl: int) -> float:
+    """When the next keep-alive is due for a lease that was granted or renewed by a request sent at `asked_at`."""
+    return asked_at + ttl / 3
+
+
 def lost_at(asked_at: float, ttl: int) -> float:
     """When a lease must count as lost that was granted or renewed by a request sent at `asked_at`. The server counts
     from a later moment."""

@@ -20,7 +20,7 @@ from kvorum.client.calls.lease import grant, revoke
 from kvorum.client.core import Core
 from kvorum.client.exceptions import TOKEN_REFUSED, EtcdError, LeaseNotFound, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
-from kvorum.client.interfaces import Timeout, lost_at
+from kvorum.client.interfaces import Timeout, lost_at, renew_at
 from kvorum.client.settings import log
 from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
@@ -146,7 +146,7 @@ class LeaseRenewer:
 
     def add(self, lease: AsyncLease, asked_at: float) -> None:
         """Renew it from now on; it was granted or renewed by a request sent at `asked_at`."""
-        kept = self._kept[lease.id] = _Kept(lease, asked_at + lease.ttl / 3)
+        kept = self._kept[lease.id] = _Kept(lease, renew_at(asked_at, lease.ttl))
         self._lives(kept, asked_at)
         self._wake.set()
         if self._task is None or self._task.done():
@@ -247,7 +247,7 @@ class LeaseRenewer:
                         break
                     self._stream.send(rpc.LeaseKeepAliveRequest(ID=kept.lease.id).SerializeToString())
                     kept.asked.append(now)
-                    kept.due_at = now + kept.lease.ttl / 3
+                    kept.due_at = renew_at(now, kept.lease.ttl)
             if self._stream is None:
                 continue
             next_at = min([kept.due_at for kept in self._kept.values()], default=now)

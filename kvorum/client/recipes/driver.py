@@ -12,7 +12,7 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import PAUSE_MAX_S, Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
-from kvorum.client.recipes.protocol import NextEvent, Notify, Steps
+from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
@@ -27,29 +27,19 @@ _METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
 async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None) -> T:
     """What the recipe returns. Raises LockTimeout when it is still waiting at `give_up_at` (monotonic clock), and
     EtcdError; who calls tidies up."""
-    answer: Any = None
-    error: ApiError | None = None
-    try:
-        while True:
-            want = steps.send(answer) if error is None else steps.throw(error)
-            answer, error = None, None
-            if isinstance(want, NextEvent):
-                left_s = None if give_up_at is None else give_up_at - time.monotonic()
-                try:
-                    async with asyncio.timeout(left_s):
-                        answer = await first_event(core, want)
-                except TimeoutError:
-                    raise LockTimeout("somebody else holds it", Code.DEADLINE_EXCEEDED) from None
-            elif not isinstance(want, Notify):
-                try:
-                    answer = await insist(core, _METHODS[type(want)], want, give_up_at)
-                except EtcdError as refusal:
-                    error = ApiError(Status(refusal.code, refusal.message))
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    finally:
-        steps.close()
+    for step in (recipe := Stepper(steps)):
+        if isinstance(step, NextEvent):
+            try:
+                async with asyncio.timeout(None if give_up_at is None else give_up_at - time.monotonic()):
+                    recipe.outcome = await first_event(core, step)
+            except TimeoutError:
+                raise LockTimeout("somebody else holds it", Code.DEADLINE_EXCEEDED) from None
+        elif not isinstance(step, Notify):
+            try:
+                recipe.outcome = await insist(core, _METHODS[type(step)], step, give_up_at)
+            except EtcdError as error:
+                recipe.outcome = ApiError(Status(error.code, error.message))
+    return recipe.result
 
 
 async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at: float | None = None) -> Any:

@@ -230,13 +230,10 @@ async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | N
 async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
     """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
     quickly may be left out."""
-    steps = protocol.observe(to_bytes(name))
-    want = next(steps)
-    while True:
-        if isinstance(want, protocol.Notify):
-            yield values.key_value(want.reply.kv)  # type: ignore[attr-defined]
-            want = steps.send(None)
-        elif isinstance(want, NextEvent):
-            want = steps.send(await first_event(core, want))
+    for step in (recipe := protocol.Stepper(protocol.observe(to_bytes(name)))):
+        if isinstance(step, protocol.Notify):
+            yield values.key_value(step.reply.kv)  # type: ignore[attr-defined]
+        elif isinstance(step, NextEvent):
+            recipe.outcome = await first_event(core, step)
         else:
-            want = steps.send(await insist(core, api.RANGE, want))
+            recipe.outcome = await insist(core, api.RANGE, step)

@@ -13,9 +13,9 @@ A member makes the request that follows an error with its own permissions, so it
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
@@ -71,6 +71,24 @@ Want = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | Next
 T = TypeVar("T")
 Steps = Generator[Want, Any, T]
 Recipe = Steps[None]
+
+
+class Stepper(Generic[T]):
+    """Iterates over a recipe's steps. The driver sets `outcome` for each, and reads `result` after the last."""
+
+    result: T
+
+    def __init__(self, steps: Steps[T]) -> None:
+        self._steps = steps
+        self.outcome: Message | ApiError | None = None
+
+    def __iter__(self) -> Iterator[Want]:
+        try:
+            while True:
+                outcome, self.outcome = self.outcome, None
+                yield self._steps.throw(outcome) if isinstance(outcome, ApiError) else self._steps.send(outcome)
+        except StopIteration as end:
+            self.result = end.value
 
 
 class QueueEntry(NamedTuple):

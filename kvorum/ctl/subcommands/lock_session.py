@@ -13,9 +13,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LeaseNotFound, LockLost, Timeout, Unavailable
-from kvorum.client.interfaces import lost_at
+from kvorum.client.interfaces import lost_at, renew_at
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.protocol import NextEvent, Notify, QueueEntry, Steps
+from kvorum.client.recipes.protocol import NextEvent, Notify, QueueEntry, Stepper, Steps
 from kvorum.ctl.methods import method_of
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import WatchResponse
@@ -44,7 +44,7 @@ class LockSession:
         self._ttl = ttl
         self._value = value
         self._lease = 0
-        self._ends_at = 0.0
+        self._ends_at = self._due_at = 0.0
         self._place: QueueEntry | None = None
         self._renewing: threading.Thread | None = None
         self._over = threading.Event()
@@ -116,13 +116,12 @@ class LockSession:
 
     def _lives(self, asked_at: float, ttl: int) -> None:
         self._ends_at = lost_at(asked_at, ttl)
-        self._ttl = ttl
+        self._due_at = renew_at(asked_at, ttl)
 
     def _renew(self) -> None:
         """Each time a third of its time has passed, until it is over or lost."""
         lease = self._lease
-        pause_s = self._ttl / 3
-        while not self._over.wait(pause_s):
+        while not self._over.wait(self._due_at - time.monotonic()):
             now = time.monotonic()
             left_s = self._ends_at - now
             if left_s <= 0:
@@ -130,48 +129,34 @@ class LockSession:
             try:
                 ttl = self._client.keep_alive_once(lease, timeout=left_s).TTL
             except EtcdError:
-                pause_s = min(PAUSE_S, self._ends_at - time.monotonic())
+                self._due_at = min(time.monotonic() + PAUSE_S, self._ends_at)
                 continue
             if ttl <= 0:
                 break
             self._lives(now, ttl)
-            pause_s = ttl / 3
         if not self._over.is_set():
             self.lost.set()
 
 
 def leaders(client: Client, name: bytes) -> Iterator[KeyValue]:
     """The leader there is, then each new one or new value; see `AsyncClient.leaders`."""
-    steps = protocol.observe(name)
-    answer: Any = None
-    while True:
-        want = steps.send(answer)
-        answer = None
-        if isinstance(want, Notify):
-            yield want.reply.kv  # type: ignore[attr-defined]
+    for step in (recipe := Stepper(protocol.observe(name))):
+        if isinstance(step, Notify):
+            yield step.reply.kv  # type: ignore[attr-defined]
         else:
-            answer = _answer(client, want, threading.Event())
+            recipe.outcome = _answer(client, step, threading.Event())
 
 
 def carry_out(client: Client, steps: Steps[T], lost: threading.Event) -> T:
     """What the recipe returns. Raises LockLost when `lost` is set while it waits."""
-    answer: Any = None
-    error: ApiError | None = None
-    try:
-        while True:
-            want = steps.send(answer) if error is None else steps.throw(error)
-            answer, error = None, None
-            try:
-                answer = _answer(client, want, lost)
-            except LockLost:
-                raise
-            except EtcdError as refusal:
-                error = ApiError(Status(refusal.code, refusal.message))
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    finally:
-        steps.close()
+    for step in (recipe := Stepper(steps)):
+        try:
+            recipe.outcome = _answer(client, step, lost)
+        except LockLost:
+            raise
+        except EtcdError as error:
+            recipe.outcome = ApiError(Status(error.code, error.message))
+    return recipe.result
 
 
 def _answer(client: Client, want: Any, lost: threading.Event) -> Any:
