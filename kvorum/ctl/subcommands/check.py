@@ -109,30 +109,30 @@ async def write(client: AsyncClient, prefix: str, clients: int, due: AsyncIterat
 
     async def work() -> None:
         while await queue.get():
-            began = time.monotonic()
+            began = time.perf_counter()
             try:
                 await client.put(f"{prefix}{os.urandom(12).hex()}", value)
-                took_s.append(time.monotonic() - began)
+                took_s.append(time.perf_counter() - began)
             except EtcdError as error:
                 errors[error.message] += 1
 
-    began = time.monotonic()
+    began = time.perf_counter()
     workers = [asyncio.create_task(work()) for _ in range(clients)]
     async for number in due:
         await queue.put(number)
     for _ in workers:
         await queue.put(0)
     await asyncio.gather(*workers)
-    return WriteResults(took_s, errors, time.monotonic() - began)
+    return WriteResults(took_s, errors, time.perf_counter() - began)
 
 
 async def at_rate(per_s: float, seconds: int, stop: StopEvent) -> AsyncIterator[int]:
     """Numbers from 1 on, so many a second."""
-    began = time.monotonic()
+    began = time.perf_counter()
     number = 0
     with ProgressBar("writing", seconds) as progress:
         shown_s = 0
-        while (passed_s := time.monotonic() - began) < seconds and not stop.is_set():
+        while (passed_s := time.perf_counter() - began) < seconds and not stop.is_set():
             if int(passed_s) > shown_s:
                 progress.advance(int(passed_s) - shown_s)
                 shown_s = int(passed_s)
