@@ -46,8 +46,11 @@ lint: $(VENV)/installed-test  ## ruff: lint and format check
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-types: $(VENV)/installed-test  ## mypy, strict
+types: $(VENV)/installed-test  ## mypy, strict; the client and kvorumctl also for macOS and Windows
 	$(BIN)/mypy
+	for platform in darwin win32; do \
+	  $(BIN)/mypy --platform $$platform --cache-dir .mypy_cache/$$platform -p kvorum.client -p kvorum.ctl -p kvorum.etcd3 || exit; \
+	done
 
 compiled-tests: $(VENV)/installed-test  # else each worker does it, all at the same time
 	@$(BIN)/python -m pytest --collect-only -p no:cacheprovider $(ARGS) > $(VENV)/collected || true

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.telemetry.log import Logger
+from kvorum.wire.log import Log
 
 PATIENCE_S: Final = 30.0
 """By default, for all names together, counted from the first that is asked for."""
@@ -28,7 +28,7 @@ class Resolver:
 
     def __init__(
         self,
-        log: Logger,
+        log: Log,
         patience_s: float = PATIENCE_S,
         lookup: Callable[[str], list[str]] | None = None,
         now: Callable[[], float] = time.monotonic,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
@@ -126,6 +126,14 @@ class Live(Mapping[Text, KeyValue]):
 
     def __contains__(self, key: object) -> bool:
         return key in self._inner
+
+    def items(self) -> ItemsView[bytes, KeyValue]:
+        """A copy, so that a key may be deleted during the iteration."""
+        return self._inner.items()
+
+    def values(self) -> ValuesView[KeyValue]:
+        """A copy, like `items`."""
+        return self._inner.values()
 
     def open(self) -> Self:
         """Read everything once, and follow from there."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from contextlib import suppress
 from types import TracebackType
 from typing import Final, Self
@@ -54,6 +54,14 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     def __contains__(self, key: object) -> bool:
         return isinstance(key, str | bytes) and to_bytes(key) in self._items
+
+    def items(self) -> ItemsView[bytes, KeyValue]:
+        """A copy, so that a key may be deleted during the iteration."""
+        return self._items.copy().items()
+
+    def values(self) -> ValuesView[KeyValue]:
+        """A copy, like `items`."""
+        return self._items.copy().values()
 
     async def open(self) -> Self:
         """Read everything once, and follow from there."""

@@ -222,3 +222,24 @@ def test_leased_keys_are_read_from_memory_until_others_write(db, server):
         with pytest.raises(TypeError):
             one.leasing("m/")
     until(lambda: db.count(prefix="l/") == 0)
+
+
+def test_lease_none_and_instances_by_text(db):
+    service = db.service("web")
+    service.add("a", "host:80", lease=None)
+    db.put("b", "", lease=None)
+    assert db.get("web/a").lease == db.get("b").lease == 0
+    for instances in (service.instances(), next(service.watch())):
+        assert "a" in instances and b"a" in instances and "b" not in instances and 1 not in instances
+        assert instances == {b"a": instances["a"]} == {b"a": instances.get("a")}
+
+
+def test_a_live_prefix_can_be_iterated_while_keys_are_deleted(db):
+    db.put("a", "1")
+    revision = db.put("b", "2").revision
+    with db.live() as live:
+        items, values = iter(live.items()), iter(live.values())
+        assert next(items)[1] == next(values)
+        db.delete("b")
+        live.changed(after=revision)
+        assert next(items)[1].text == next(values).text == "2"

@@ -16,6 +16,7 @@ def test_users_programs(tmp_path):
         "docs.py": "".join(code.lstrip("\n") for code in examples(tls=False)),
         "docs_tls.py": "".join(examples(tls=True)),
     }
+    programs |= {path.name: path.read_text() for path in ROOT.glob("docs/examples/*.py")}
     for name, code in programs.items():
         tmp_path.joinpath(name).write_text(code)
     done = subprocess.run(

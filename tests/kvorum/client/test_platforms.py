@@ -1,0 +1,66 @@
+"""The client and kvorumctl without the attributes and modules that macOS and Windows lack."""
+
+import signal
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from kvorum import Client
+from tests.kvorum.client import other_platform
+from tests.kvorum.client.test_docs import examples
+
+pytestmark = pytest.mark.parametrize("platform", ["darwin", "win32"])
+
+IMPORT_ALL = """
+import importlib, pkgutil
+for name in ("kvorum.client", "kvorum.cli", "kvorum.ctl", "kvorum.etcd3", "kvorum.wire.tls", "kvorum.embed"):
+    for module in pkgutil.walk_packages(importlib.import_module(name).__path__, name + "."):
+        if not module.name.endswith(("gevent_loop", "tls.listener")):
+            importlib.import_module(module.name)
+"""
+
+
+def command(platform, *arguments):
+    program = f"import runpy; runpy.run_path({other_platform.__file__!r}, run_name='__main__')"
+    return [sys.executable, "-c", program, platform, *arguments]
+
+
+def run(platform, *arguments, status=0, **options):
+    done = subprocess.run(command(platform, *arguments), capture_output=True, text=True, timeout=60, **options)
+    assert done.returncode == status and "Traceback" not in done.stderr, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_every_module_imports_and_the_manuals_examples_run(platform, kvorum_server, tmp_path):
+    with Client(kvorum_server.address) as db:
+        db.delete(prefix="")
+    code = "".join(examples(tls=False)).replace("2379", kvorum_server.address.rpartition(":")[2])
+    (tmp_path / "program.py").write_text(IMPORT_ALL + code)
+    assert "host-1, busy" in run(platform, "program", cwd=tmp_path)
+
+
+def test_kvorumctl(platform, kvorum_server):
+    ctl = (platform, "kvorum.ctl.command", f"--endpoints={kvorum_server.address}")
+    assert run(*ctl, "lock", "--terminate-on-loss", "name", "echo", "inside") == "inside\n"
+    assert "P99" in run(*ctl, "benchmark", "put", "--total=10")
+    with subprocess.Popen(command(*ctl, "elect", "name", "me"), stdout=subprocess.PIPE) as leader:
+        assert leader.stdout.readline().startswith(b"name/")
+        leader.send_signal(signal.SIGINT)
+        assert leader.wait(30) == 0
+    if platform == "win32":
+        assert "not supported" in run(*ctl[:2], "--endpoints=unix:socket", "get", "a", status=2)
+
+
+def test_servers_exit_with_a_message(platform):
+    assert "require Linux" in run(platform, "kvorum", "--version", status=1)
+
+
+def test_the_servers_dependencies_are_not_installed(platform):
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    requirements = map(Requirement, project["dependencies"])
+    names = {one.name for one in requirements if not one.marker or one.marker.evaluate({"sys_platform": platform})}
+    assert "protobuf" in names and not names & {"uvloop", "rocksdict", "pyzmq"}
