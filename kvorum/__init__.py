@@ -1,8 +1,12 @@
-"""kvorum's public API: `from kvorum import Client`. Names are imported on first use, since servers need none."""
+"""kvorum's public API: `from kvorum import Client`. Names are imported on first use, since servers need none.
+
+PYTEST_DONT_REWRITE: otherwise pytest, whose plugin this package contains, warns if it was imported earlier.
+"""
 
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
+    from kvorum import embed as embed
     from kvorum.client.aio import AsyncClient
     from kvorum.client.blocking.client import Client
     from kvorum.client.blocking.leases import Lease
@@ -120,6 +124,8 @@ _MODULES: Final = {
 def __getattr__(name: str) -> Any:
     from importlib import import_module
 
+    if name == "embed":
+        return import_module("kvorum.embed")
     for module, names in _MODULES.items():
         if name in names.split():
             value = globals()[name] = getattr(import_module(module), name)

@@ -5,25 +5,23 @@ start with the same folder goes on with its data.
 """
 
 import argparse
-import contextlib
 import datetime
 import json
 import os
 import shlex
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO
 
+from kvorum.embed import Server, StartError
+from kvorum.embed.cluster import ServerGroup
 from ops import certificates
 
-READY_TEXT = b"ready to serve client requests"
 READY_TIMEOUT_S = 60.0
-STOP_TIMEOUT_S = 20.0  # a member itself gives up after 10 s
 POLL_S = 0.05
 DEFAULT_PORTS = (2379, 22379, 32379, 42379, 52379)
 """Of clients; peers use the next one."""
@@ -36,77 +34,21 @@ class ClusterError(Exception):
     """Why there is no cluster, for the user."""
 
 
-class Member:
-    """One member: where it lies and, while it runs, its process."""
+class Member(Server):
+    """A member on fixed ports. It takes the user's `ETCD_*` variables, and `arguments` after its own flags."""
 
-    def __init__(self, name: str, folder: Path, client_port: int, tls: Path | None) -> None:
-        self.name = name
-        scheme = "http" if tls is None else "https"
-        self._tls_flags = [] if tls is None else tls_flags(tls, name)
+    def __init__(
+        self, name: str, folder: Path, port: int, program: Sequence[str], arguments: Sequence[str], tls: Path | None
+    ) -> None:
+        flags = {"initial-cluster-token": "local"} | (tls_flags(tls, name) if tls else {})
+        super().__init__(folder, flags=flags, name=name, port=port, program=program)
         self.data_dir = folder / name
         self.log_path = folder / f"{name}.log"
-        self.client_url = f"{scheme}://127.0.0.1:{client_port}"
-        self.peer_url = f"{scheme}://127.0.0.1:{client_port + 1}"
-        self.endpoint = f"127.0.0.1:{client_port}" if tls is None else self.client_url
-        self.is_ready = False
-        self.process: subprocess.Popen[bytes] | None = None
-        self._read_to = 0
+        self.environment = {name: value for name, value in os.environ.items() if name.startswith("ETCD_")}
+        self._arguments = arguments
 
-    def command(self, program: Sequence[str], initial_cluster: str, flags: Sequence[str]) -> list[str]:
-        """The command line that starts it."""
-        return [
-            *program,
-            f"--name={self.name}",
-            f"--data-dir={self.data_dir}",
-            f"--listen-client-urls={self.client_url}",
-            f"--advertise-client-urls={self.client_url}",
-            f"--listen-peer-urls={self.peer_url}",
-            f"--initial-advertise-peer-urls={self.peer_url}",
-            f"--initial-cluster={initial_cluster}",
-            "--initial-cluster-token=local",
-            *self._tls_flags,
-            *flags,
-        ]
-
-    def start(self, command: Sequence[str]) -> None:
-        with self.log_path.open("ab") as log:
-            self._read_to = log.tell()
-            # a process group of its own: the terminal's Ctrl-C is ours alone, so that we choose the order
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0)
-
-    def look(self) -> None:
-        """Reads on in the log, whole lines only, for the one that says that clients are served."""
-        with self.log_path.open("rb") as log:
-            log.seek(self._read_to)
-            for line in log:
-                if not line.endswith(b"\n"):
-                    break
-                self._read_to += len(line)
-                self.is_ready = self.is_ready or READY_TEXT in line
-
-    def ended(self) -> str | None:
-        """How the process ended, or None while it runs."""
-        assert self.process is not None
-        status = self.process.poll()
-        if status is None:
-            return None
-        return f"signal {signal.Signals(-status).name}" if status < 0 else f"status {status}"
-
-    def stop(self) -> bool:
-        """SIGTERM, and SIGKILL to its whole group when that is not enough; False then."""
-        assert self.process is not None
-        self.process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self.process.wait(STOP_TIMEOUT_S)
-            return True
-        os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        return False
-
-    def tail(self) -> str:
-        """The log's last lines."""
-        lines = self.log_path.read_text(errors="replace").splitlines()[-TAIL_LINES:]
-        return "\n".join(f"    {line}" for line in lines)
+    def command(self) -> list[str]:
+        return [*super().command(), *self._arguments]
 
 
 def client_tool() -> str:
@@ -117,11 +59,15 @@ def client_tool() -> str:
     return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
 
 
-def tls_flags(folder: Path, name: str) -> list[str]:
-    """What has a member show its certificate in `folder` to clients and members, and ask them for theirs."""
-    pair = (f"cert-file={folder / name}.pem", f"key-file={folder / name}.key")
-    flags = (*pair, f"trusted-ca-file={folder / 'ca.pem'}", "client-cert-auth")
-    return [f"--{prefix}{flag}" for prefix in ("", "peer-") for flag in flags]
+def tls_flags(folder: Path, name: str) -> dict[str, str]:
+    """The flags for mTLS with clients and peers, using the certificates in `folder`."""
+    flags = {
+        "cert-file": f"{folder / name}.pem",
+        "key-file": f"{folder / name}.key",
+        "trusted-ca-file": str(folder / "ca.pem"),
+        "client-cert-auth": "true",
+    }
+    return {prefix + flag: value for prefix in ("", "peer-") for flag, value in flags.items()}
 
 
 def provide_certificates(folder: Path, names: Sequence[str]) -> None:
@@ -134,19 +80,17 @@ def provide_certificates(folder: Path, names: Sequence[str]) -> None:
         raise ClusterError(str(error)) from None
 
 
-class LocalCluster:
+class LocalCluster(ServerGroup[Member]):
     """All members, from their start to their stop. With TLS, `tls` is the folder of the certificates."""
 
     def __init__(
         self, folder: Path, ports: Sequence[int], program: Sequence[str], flags: Sequence[str], tls: Path | None = None
     ) -> None:
-        self.members = [Member(f"infra{number}", folder, port, tls) for number, port in enumerate(ports)]
+        super().__init__(Member(f"infra{at}", folder, port, program, flags, tls) for at, port in enumerate(ports))
         self._client = ""
         if tls is not None:
             provide_certificates(tls, [member.name for member in self.members])
             self._client = f" --cacert={tls / 'ca.pem'} --cert={tls / CLIENT}.pem --key={tls / CLIENT}.key"
-        initial_cluster = ",".join(f"{member.name}={member.peer_url}" for member in self.members)
-        self._commands = {member.name: member.command(program, initial_cluster, flags) for member in self.members}
         self._signal: signal.Signals | None = None
 
     def run(self, out: IO[str]) -> int:
@@ -167,25 +111,17 @@ class LocalCluster:
         """Returns when all serve, or when told to stop; raises ClusterError when one ends before."""
         began = time.monotonic()
         for member in self.members:
-            member.start(self._commands[member.name])
-        while not all(member.is_ready for member in self.members):
+            member.launch()
+        while waiting := ", ".join(member.name for member in self.members if not member.is_ready()):
             if self._signal is not None:
                 return
             time.sleep(POLL_S)
-            for member in self.members:
-                member.look()
-                how = member.ended()
-                if how is not None:
-                    where = f"{member.log_path} ends with:\n{member.tail()}"
-                    raise ClusterError(f"{member.name} ended with {how} before it served; {where}")
             if time.monotonic() - began > READY_TIMEOUT_S:
-                waiting = ", ".join(member.name for member in self.members if not member.is_ready)
                 raise ClusterError(f"not ready after {READY_TIMEOUT_S:.0f} s: {waiting}")
         for member in self.members:
-            assert member.process is not None
-            print(f"{member.name}  {member.client_url}  pid {member.process.pid}  log {member.log_path}", file=out)
-        endpoints = ",".join(member.endpoint for member in self.members)
-        print(f"all serve after {time.monotonic() - began:.1f} s; Ctrl-C stops them\n", file=out)
+            print(f"{member.name}  {member.endpoint}  pid {member.pid}  log {member.log_path}", file=out)
+        endpoints = ",".join(self.endpoints if self._client else self.addresses)
+        print(f"all members are ready after {time.monotonic() - began:.1f} s; Ctrl-C stops them\n", file=out)
         print(
             f"    {client_tool()} --endpoints={endpoints}{self._client} endpoint status --write-out=table\n",
             file=out,
@@ -194,28 +130,28 @@ class LocalCluster:
 
     def _watch(self, out: IO[str]) -> None:
         """Reports members that end, until told to stop or none is left."""
-        running = list(self.members)
         while self._signal is None:
-            for member in list(running):
-                how = member.ended()
-                if how is not None:
-                    running.remove(member)
-                    print(f"{member.name} ended with {how}; {member.log_path} ends with:\n{member.tail()}", file=out)
-                    print(f"start it again with:\n    {shlex.join(self._commands[member.name])}", file=out, flush=True)
-            if not running:
+            for member in self.running:
+                if reason := member.exit_reason():
+                    member.kill()
+                    tail = member.log_tail(TAIL_LINES)
+                    print(f"{member.name} exited with {reason}; {member.log_path} ends with:\n{tail}", file=out)
+                    print(f"restart it with:\n    {shlex.join(member.command())}", file=out, flush=True)
+            if not self.running:
                 raise ClusterError("no member is left")
             time.sleep(POLL_S)
 
     def _stop(self, out: IO[str]) -> bool:
         clean = True
-        for member in reversed(self.members):
-            if member.process is None or member.ended() is not None:
-                continue
-            if member.stop():
-                print(f"{member.name} stopped", file=out, flush=True)
-            else:
-                clean = False
-                print(f"{member.name} did not stop within {STOP_TIMEOUT_S:.0f} s and was killed", file=out, flush=True)
+        for member in reversed(self.running):
+            if member.exit_reason() is None:
+                try:
+                    member.stop()
+                    print(f"{member.name} stopped", file=out, flush=True)
+                except TimeoutError as error:
+                    clean = False
+                    print(error, file=out, flush=True)
+        self.close()
         return clean
 
 
@@ -290,11 +226,11 @@ def main() -> None:
     args = arguments()
     try:
         ports, has_tls = prepare(args.folder, args.size, args.ports, args.fresh, args.tls)
-        program = shlex.split(args.program) if args.program else [sys.executable, "-m", "kvorum.node"]
+        program = shlex.split(args.program or "")
         tls = args.folder / "certificates" if has_tls else None
         cluster = LocalCluster(args.folder, ports, program, args.flags, tls)
         sys.exit(cluster.run(sys.stdout))
-    except ClusterError as error:
+    except (ClusterError, StartError) as error:
         sys.exit(f"local_cluster: {error}")
 
 

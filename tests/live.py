@@ -13,6 +13,7 @@ STARTERS = frozenset(
     {
         "subprocess",
         "multiprocess",
+        "kvorum.embed",
         "loadtest.harness.launcher",
         "loadtest.harness.cluster",
         "loadtest.harness.proxies",

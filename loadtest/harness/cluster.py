@@ -4,10 +4,11 @@ import contextlib
 import http.client
 import json
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kvorum.embed.cluster import ServerGroup
 from loadtest.harness.launcher import READY_TIMEOUT_S, Kind, Port, Server, wait_until
 from loadtest.harness.peer_links import PeerLinks
 
@@ -61,7 +62,7 @@ def status(server: Server, timeout_s: float = ASK_TIMEOUT_S) -> MemberStatus:
     )
 
 
-class Cluster:
+class Cluster(ServerGroup[Server]):
     """Members m1, m2, … that found a cluster together when first started; `links` when they speak through relays."""
 
     def __init__(
@@ -74,64 +75,26 @@ class Cluster:
         relayed: bool = False,
     ) -> None:
         self.kind = kind
-        self.members: list[Server] = []
-        self.links: PeerLinks | None = None
-        self._relay_ports: list[Port] = []
-        self._urls: dict[str, str] = {}
-        for number in range(1, size + 1):
-            name = f"m{number}"
+        names = [f"m{index + 1}" for index in range(size)]
+        for name in names:
             (directory / name).mkdir(parents=True, exist_ok=True)
-            member = Server(kind, directory / name, flags, name)
-            self.members.append(member)
-            self._urls[name] = f"http://{member.peer_address}"
-        if relayed:
-            self._relay()
-        self._describe(self.members, "new")
-
-    def _relay(self) -> None:
-        self.links = PeerLinks(self._root_of)
+        super().__init__(Server(kind, directory / name, flags, name) for name in names)
+        self.links = PeerLinks(self._root_of) if relayed else None
         for member in self.members:
-            port = Port()
-            self._relay_ports.append(port)
-            self.links.add(member.name, port.number, int(member.peer_address.rpartition(":")[2]))
-            self._urls[member.name] = f"http://127.0.0.1:{port.number}"
+            url = f"http://{member.peer_address}"
+            if self.links is not None:
+                port = self._resources.enter_context(Port()).number
+                self.links.add(member.name, port, int(member.peer_address.rpartition(":")[2]))
+                url = f"http://127.0.0.1:{port}"
+            member.flags |= {"initial-cluster-state": "new", "initial-advertise-peer-urls": url}
+        self._set_initial_cluster()
 
     def _root_of(self, name: str) -> int | None:
         member = self.member(name)
         return member.pid if member.running else None
 
-    def _describe(self, members: Sequence[Server], state: str) -> None:
-        """Gives these members the flags that name the whole cluster."""
-        initial_cluster = ",".join(f"{name}={url}" for name, url in self._urls.items())
-        for member in members:
-            member.flags |= {
-                "initial-cluster": initial_cluster,
-                "initial-cluster-state": state,
-                "initial-advertise-peer-urls": self._urls[member.name],
-            }
-
     def member(self, name: str) -> Server:
         return next(member for member in self.members if member.name == name)
-
-    @property
-    def addresses(self) -> list[str]:
-        """The client addresses of all members."""
-        return [member.address for member in self.members]
-
-    @property
-    def running(self) -> list[Server]:
-        return [member for member in self.members if member.running]
-
-    def start(self) -> None:
-        """Starts every member that does not run and returns when all can serve clients."""
-        for member in self.members:
-            if not member.running:
-                member.launch()
-        for member in self.members:
-            try:
-                wait_until(member.is_ready, f"{member.name} of {self.kind.value} to be ready")
-            except TimeoutError as error:
-                raise TimeoutError(f"{error}\n{member.log_tail()}") from None
 
     def statuses(self, timeout_s: float = ASK_TIMEOUT_S) -> dict[str, MemberStatus]:
         """What each running member that answers says."""
@@ -185,9 +148,8 @@ class Cluster:
         """
         others = [other for other in self.running if other is not member]
         via = others[0]
-        url = self._urls[member.name]
-        if member.running:
-            member.kill()
+        url = member.peer_url
+        member.kill()
 
         def accepted(path: str, request: Mapping[str, Any]) -> Callable[[], bool]:
             def try_once() -> bool:
@@ -205,22 +167,16 @@ class Cluster:
                 wait_until(accepted("/v3/cluster/member/remove", {"ID": known["ID"]}), "the remove", retry_s)
         member.wipe()
         wait_until(accepted("/v3/cluster/member/add", {"peerURLs": [url]}), "the add", retry_s)
-        self._describe([member], "existing")
+        member.flags["initial-cluster-state"] = "existing"
         if wait:
             member.start()
         else:
             member.launch()
 
-    def stop(self) -> None:
-        """Ends all members gracefully, one after the other."""
-        for member in self.running:
-            member.stop()
-
     def close(self) -> None:
         """Ends what still runs and gives the ports back."""
         with contextlib.ExitStack() as stack:
-            for port in self._relay_ports:
-                stack.callback(port.release)
+            stack.callback(super().close)
             if self.links is not None:
                 stack.callback(self.links.close)
             for member in self.members:
@@ -247,7 +203,4 @@ def running_cluster(
     with contextlib.ExitStack() as stack:
         if directory is None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"{kind.value}-cluster-")))
-        cluster = Cluster(kind, directory, size, flags, relayed=relayed)
-        stack.callback(cluster.close)
-        cluster.start()
-        yield cluster
+        yield stack.enter_context(Cluster(kind, directory, size, flags, relayed=relayed))

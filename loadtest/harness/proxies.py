@@ -65,10 +65,7 @@ def _running(
 ) -> Iterator[Server]:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"{kind.value}-proxy-")))
-        server = server_type(kind, directory, endpoints, flags)
-        stack.callback(server.close)
-        server.start()
-        yield server
+        yield stack.enter_context(server_type(kind, directory, endpoints, flags))
 
 
 def running_proxy(

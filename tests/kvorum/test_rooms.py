@@ -11,7 +11,7 @@ LAYERS = (
     ("kvorum",),
     ("kvorum.client",),
     ("kvorum.ctl",),
-    ("kvorum.etcd3",),
+    ("kvorum.etcd3", "kvorum.embed", "kvorum.pytest_plugin"),
     ("kvorum.node", "kvorum.node.links", "kvorum.node.raft.core", "kvorum.node.backup"),
     ("kvorum.node.flags", "kvorum.node.processes"),
     ("kvorum.node.apply",),

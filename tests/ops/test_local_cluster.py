@@ -125,7 +125,7 @@ def test_a_member_that_dies_is_reported_and_the_others_go_on(kind: Kind, tmp_pat
         cluster.until("endpoint status")
         for pid in processes.tree(cluster.pids()[2]):
             os.kill(pid, signal.SIGKILL)
-        assert "infra2 ended with signal SIGKILL" in cluster.until("ended")
+        assert "infra2 exited with signal SIGKILL" in cluster.until("exited with")
         assert "--name=infra2" in cluster.until("--name")
         wait_until(lambda: serves(ports[0]), "two members to serve")
         for root in cluster.pids()[:2]:
@@ -154,7 +154,7 @@ def test_a_member_that_cannot_start_ends_the_command_with_its_words(
     ):
         out, error = cluster.process.communicate(timeout=60)
         assert cluster.process.returncode == 1
-        assert "infra0 ended with status 1 before it served" in error
+        assert "infra0 exited with status 1 before it was ready" in error
         assert "address already in use" in error
         assert out == ""
 

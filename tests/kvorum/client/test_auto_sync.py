@@ -1,0 +1,47 @@
+"""`auto_sync=`: the endpoints follow the member list."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from kvorum import Client, Unavailable
+from kvorum.client.auto_sync import follow_members
+from kvorum.embed import Cluster
+from kvorum.pb.rpc_pb2 import Member, MemberListResponse
+from loadtest.harness.launcher import wait_until
+
+
+def test_calls_and_watches_survive_the_only_configured_member():
+    with Cluster(3) as cluster:
+        first = cluster.members[0]
+        fixed, writer, watcher = (first.client(timeout=20, auto_sync=interval) for interval in (None, 0.2, 0.2))
+        fixed.get("a")
+        writer.get("a")
+        with watcher.watch("a") as changes:
+            wait_until(lambda: set(writer.endpoints) == set(watcher.endpoints) == set(cluster.addresses), "the sync")
+            first.stop()
+            cluster.leader()
+            assert writer.put("a", "1").revision == changes.next(20).revision
+        assert writer.status().endpoint != first.address
+        assert fixed.endpoints == (first.address,)
+
+
+def test_errors_learners_and_urls_without_tls_change_nothing():
+    members = [
+        Member(name="plain", clientURLs=["http://a:1"]),
+        Member(name="learner", isLearner=True, clientURLs=["https://b:1"]),
+        Member(name="voter", clientURLs=["https://c:1"]),
+    ]
+    responses = [MemberListResponse(members=members[:count]) for count in (2, 3)]
+    core = Mock(ask=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
+    settings = Mock(endpoints=())
+    with pytest.raises(EOFError):
+        asyncio.run(follow_members(core, settings, 0))
+    core.upstream.replace.assert_called_once_with((("c:1", True),))
+
+
+@pytest.mark.parametrize("interval", [0, -1, True, float("nan")])
+def test_an_invalid_interval_is_rejected(interval):
+    with pytest.raises(ValueError, match="auto_sync"):
+        Client(auto_sync=interval)

@@ -1,0 +1,85 @@
+"""`kvorum.embed` and its pytest plugin."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from kvorum import TLS
+from kvorum.embed import Cluster, Server, StartError
+from loadtest.harness import processes
+from loadtest.harness.launcher import reference_tool, wait_until
+
+ROOT = Path(__file__).parents[2]
+
+UNUSED = """
+import sys
+assert {name for name in sys.modules if name.startswith("kvorum")} == {"kvorum", "kvorum.pytest_plugin"}
+"""
+
+PARENT = """
+import os, sys, threading, kvorum
+server = kvorum.embed.Server(sys.argv[1])
+thread = threading.Thread(target=server.start)
+thread.start()
+thread.join()
+if os.fork() == 0:
+    server.close()
+    server.client(timeout=20).put("alive", "after the thread's exit and the child's close")
+    print(server.pid, flush=True)
+sys.stdin.read()
+"""
+
+
+def test_the_documented_tests_pass_and_the_plugin_loads_nothing_before(tmp_path):
+    code = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "testing.md").read_text(), re.DOTALL)
+    (tmp_path / "test_app.py").write_text("\n".join([UNUSED, *code]))
+    (temporary := tmp_path / "tmp").mkdir()
+    plugin = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"]["kvorum"]
+    environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(temporary), "ETCD_NAME": "other"}
+    command = [sys.executable, "-m", "pytest", "-Werror", "-p", plugin]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0 and "3 passed" in done.stdout, done.stdout + done.stderr
+    assert not list(temporary.iterdir())
+
+
+def test_nothing_outlives_a_killed_parent_even_if_its_forked_child_does(tmp_path):
+    command = [sys.executable, "-c", PARENT, tmp_path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        supervisor = int(parent.stdout.readline())
+        pids = [os.getpgid(supervisor), *processes.tree(supervisor)]
+        assert len(pids) >= 6
+        os.kill(supervisor, signal.SIGSTOP)
+        parent.kill()
+        wait_until(lambda: not any(map(processes.alive, pids)), "the member to exit")
+    with Server(tmp_path) as server:
+        assert server.client().get("alive")
+
+
+@pytest.mark.parametrize("kind", [Server, Cluster])
+def test_a_failed_start_names_the_cause_and_leaves_nothing(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    before = set(processes.children(os.getpid()))
+    with pytest.raises(StartError, match="no-such-flag"), kind(flags={"no-such-flag": 1}):
+        pass
+    with pytest.raises(FileNotFoundError), kind(program=["no-such-program"]):
+        pass
+    assert not list(tmp_path.iterdir())
+    assert set(processes.children(os.getpid())) <= before
+
+
+@pytest.mark.parametrize("program", [[], [str(reference_tool("etcd"))]], ids=["kvorum", "etcd"])
+def test_tls_and_a_quiet_log(program):
+    with Server(flags={"auto-tls": True, "--log-level": "error"}, program=program) as server:
+        assert server.client(tls=TLS(verify=False)).put("a", "1").revision == 2
+        with pytest.raises(RuntimeError, match="already running"):
+            server.start()
+        server.kill()
+    with pytest.raises(RuntimeError, match="closed"):
+        server.start()
