@@ -47,6 +47,7 @@ STRING: Final = "string"
 STRINGS: Final = "strings"
 INT: Final = "int"
 UINT: Final = "uint"
+UINT32: Final = "uint32"
 DURATION: Final = "duration"
 """Nanoseconds."""
 
@@ -64,6 +65,11 @@ def text(name: str, help: str, default: str = "", short: str = "", values: tuple
 def number(name: str, help: str, default: int = 0) -> Flag:
     """A whole number of 64 bits."""
     return Flag(name, INT, default, help)
+
+
+def duration(name: str, help: str, default_s: int = 0) -> Flag:
+    """A Go duration flag. Its value is in nanoseconds."""
+    return Flag(name, DURATION, default_s * 1_000_000_000, help)
 
 
 class ParsedFlags:
@@ -168,8 +174,8 @@ def read_value(kind: str, value: str) -> Any:
         return _items(value)
     if kind == INT:
         return read_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt")
-    if kind == UINT:
-        return read_int(value, 0, UINT64_MAX, "ParseUint")
+    if kind in (UINT, UINT32):
+        return read_int(value, 0, UINT64_MAX if kind == UINT else 2**32 - 1, "ParseUint")
     if kind == DURATION:
         from kvorum.durations import parse_duration_ns
 

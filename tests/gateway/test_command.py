@@ -66,7 +66,7 @@ def test_a_port_that_is_in_use(capfd: pytest.CaptureFixture[str], busy: str) -> 
         (["-x"], "unknown shorthand flag: 'x' in -x"),
         (["--listen-addr"], "flag needs an argument: --listen-addr"),
         (["--retry-delay=x"], 'invalid argument "x" for "--retry-delay" flag: time: invalid duration "x"'),
-        (["--retry-delay", "1"], 'invalid argument "1" for "--retry-delay" flag: time: invalid duration "1"'),
+        (["--retry-delay", "1"], 'invalid argument "1" for "--retry-delay" flag: time: missing unit in duration "1"'),
         (
             ["--insecure-discovery=maybe"],
             'invalid argument "maybe" for "--insecure-discovery" flag: '
@@ -131,7 +131,7 @@ def test_help_of_start_names_every_flag(capfd: pytest.CaptureFixture[str]) -> No
         ("retry-delay duration", "1m0s"),
     ):
         assert f" --{flag}" in text
-        assert f"[default: {default}]" in text or not default
+        assert f"(default {default})" in text.replace('"', "") or not default
 
 
 def test_an_unknown_command_is_an_error(capfd: pytest.CaptureFixture[str]) -> None:

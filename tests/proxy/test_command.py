@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.go_flags import run
+from kvorum.cli.daemon import run
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.proxy import supervisor
-from kvorum.proxy.command import grpc_proxy
+from kvorum.proxy.command import ROOT
 from kvorum.proxy.config import ProxyConfig
 from kvorum.telemetry.log import Logger
 
@@ -29,7 +29,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[ProxyConfig]:
 
 
 def start(*flags: str) -> int:
-    return run(grpc_proxy, ["start", *flags], "kvorum grpc-proxy")
+    return run(ROOT, ["start", *flags], "kvorum grpc-proxy")
 
 
 def config_of(started: list[ProxyConfig], *flags: str) -> ProxyConfig:
@@ -75,7 +75,7 @@ def test_defaults(started: list[ProxyConfig]) -> None:
 def test_every_setting_has_a_flag(started: list[ProxyConfig]) -> None:
     config = config_of(
         started,
-        "--endpoints=http://a:1,https://b:2",
+        "--endpoints=http://a:1, https://b:2,",
         "--endpoints",
         "c:3",
         "--endpoints-auto-sync-interval=1m30s",
@@ -156,7 +156,7 @@ def test_the_profiler_is_warned_of(started: list[ProxyConfig], capfd: pytest.Cap
 
 
 def test_flags_may_come_before_the_command(started: list[ProxyConfig]) -> None:
-    assert run(grpc_proxy, ["--endpoints=a:1", "--debug", "--namespace", "n", "start", "--workers=2"], "p") < 0
+    assert run(ROOT, ["--endpoints=a:1", "--debug", "--namespace", "n", "start", "--workers=2"], "p") < 0
     config = started[0]
     assert (config.endpoints[0].address, config.debug, config.namespace, config.workers) == ("a:1", True, "n", 2)
 
@@ -233,7 +233,8 @@ def test_values_that_cannot_be_meant(
     [
         ("--bad", "Error: unknown flag: --bad\n"),
         ("--resolver-ttl=x", 'Error: invalid argument "x" for "--resolver-ttl" flag: strconv.ParseInt: parsing "x": '),
-        ("--dial-keepalive-time=5", 'Error: invalid argument "5" for "--dial-keepalive-time" flag: time: invalid '),
+        ("--dial-keepalive-time=5", 'Error: invalid argument "5" for "--dial-keepalive-time" flag: time: missing '),
+        ("stray", "Error: Got unexpected extra argument (stray)\n"),
         ("--debug=maybe", 'Error: invalid argument "maybe" for "--debug" flag: strconv.ParseBool: parsing "maybe": '),
         ("--max-concurrent-streams=4294967296", 'Error: invalid argument "4294967296" for "--max-concurrent-streams"'),
     ],
@@ -248,19 +249,18 @@ def test_flags_that_cannot_be_read(
     assert not started
 
 
-def test_help_says_what_each_flag_takes(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "120")
+def test_help_says_what_each_flag_takes(capsys: pytest.CaptureFixture[str]) -> None:
     assert start("--help") == 0
     page = " ".join(capsys.readouterr().out.split())
     for line in (
         "Start the proxy.",
-        "--endpoints strings The members, comma separated. [default: 127.0.0.1:2379]",
-        "--listen-addr string Where clients connect to: host:port or unix://PATH. [default: 127.0.0.1:23790]",
-        "--workers int Processes that serve together on --listen-addr. [default: 1]",
-        "--auto-tls Serve clients with a certificate that the proxy makes itself.",
-        "--self-signed-cert-validity uint Years for which a generated certificate is valid. [default: 1]",
-        "--dial-keepalive-timeout duration Silence after such a ping that ends the connection. [default: 20s]",
-        "--client-crl-file string Revoked client certificates, which are not let in.",
+        "--endpoints strings Comma-separated client endpoints of the members. (default 127.0.0.1:2379)",
+        '--listen-addr string Address to listen on for clients: host:port or unix://PATH. (default "127.0.0.1:23790")',
+        "--workers int Number of worker processes that share --listen-addr. (default 1)",
+        "--auto-tls Serve TLS to clients with a generated self-signed certificate.",
+        "--self-signed-cert-validity uint Validity of the --auto-tls certificate, in years. (default 1)",
+        "--dial-keepalive-timeout duration Timeout for a member's response to a keepalive ping. (default 20s)",
+        "--client-crl-file string Certificate revocation list (CRL) for client certificates.",
     ):
         assert line in page
 

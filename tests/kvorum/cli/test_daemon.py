@@ -1,30 +1,31 @@
-"""Flags of click commands, read and refused as Go's pflag does."""
+"""The command line of a daemon is parsed and rejected as by Go's pflag."""
 
-import click
 import pytest
 
-from kvorum.cli.go_flags import INT, UINT, UINT32, Command, duration, number, run, string, strings, switch
+from kvorum.cli.commands import Command, Invocation
+from kvorum.cli.daemon import run, trimmed
+from kvorum.cli.flags import STRINGS, UINT, UINT32, Flag, duration, number, switch, text
+
+FLAGS = (
+    switch("switch", "A switch."),
+    text("text", "A text.", "none"),
+    duration("time", "A time.", 60),
+    number("int", "A number."),
+    Flag("uint", UINT, 1, "A number."),
+    Flag("uint32", UINT32, 4294967295, "A number."),
+    Flag("list", STRINGS, ("a", "b"), "A list."),
+)
+ROOT = Command("daemon", "A daemon.", commands=(Command("start", "Print.", f"{__name__}:start", flags=FLAGS),))
 
 
-@click.command(cls=Command)
-@switch("--switch", "A switch.")
-@string("--text", "none", "A text.")
-@duration("--time", "1m0s", "A time.")
-@number("--int", INT, 0, "A number.")
-@number("--uint", UINT, 1, "A number.")
-@number("--uint32", UINT32, 4294967295, "A number.")
-@strings("--list", ("a", "b"), "A list.")
-@click.argument("left", nargs=-1)
-def command(
-    switch: bool, text: str, time: int, int: int, uint: int, uint32: int, list: tuple[str, ...], left: tuple[str, ...]
-) -> int:
-    """Print the values."""
-    print(switch, text, time, int, uint, uint32, ",".join(list), *left)
+def start(call: Invocation) -> int:
+    given = call.given
+    print(*(given[flag.name] for flag in FLAGS[:-1]), ",".join(trimmed(given["list"])), *given.arguments)
     return 7
 
 
 def printed(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    assert run(command, arguments, "prog") == 7
+    assert run(ROOT, ["start", *arguments], "prog") == 7
     return capsys.readouterr().out.rstrip("\n")
 
 
@@ -44,6 +45,7 @@ def test_defaults(capsys: pytest.CaptureFixture[str]) -> None:
         (["--int=0x10", "--uint=18446744073709551615"], "False none 60000000000 16 18446744073709551615"),
         (["--uint32=0"], "False none 60000000000 0 1 0"),
         (["--list=x", "--list=y,z"], "False none 60000000000 0 1 4294967295 x,y,z"),
+        (["--list= x, ,y ,"], "False none 60000000000 0 1 4294967295 x,y"),
         (["--list="], "False none 60000000000 0 1 4294967295 "),
     ],
 )
@@ -62,7 +64,7 @@ def test_a_boolean_takes_no_argument(capsys: pytest.CaptureFixture[str]) -> None
             "--switch=yes",
             'invalid argument "yes" for "--switch" flag: strconv.ParseBool: parsing "yes": invalid syntax',
         ),
-        ("--time=5", 'invalid argument "5" for "--time" flag: time: invalid duration "5"'),
+        ("--time=5", 'invalid argument "5" for "--time" flag: time: missing unit in duration "5"'),
         ("--int=x", 'invalid argument "x" for "--int" flag: strconv.ParseInt: parsing "x": invalid syntax'),
         ("--int= 1", 'invalid argument " 1" for "--int" flag: strconv.ParseInt: parsing " 1": invalid syntax'),
         ("--int=١", 'invalid argument "١" for "--int" flag: strconv.ParseInt: parsing "١": invalid syntax'),
@@ -82,12 +84,12 @@ def test_a_boolean_takes_no_argument(capsys: pytest.CaptureFixture[str]) -> None
     ],
 )
 def test_what_cannot_be_read(capsys: pytest.CaptureFixture[str], argument: str, reason: str) -> None:
-    assert run(command, [argument], "prog") == 1
+    assert run(ROOT, ["start", argument], "prog") == 1
     written = capsys.readouterr()
     assert written.out == ""
-    assert written.err.startswith(f"Error: {reason}\nUsage: prog [OPTIONS]")
+    assert written.err.startswith(f"Error: {reason}\nUsage: prog start [flags]")
 
 
 def test_help_is_no_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(command, ["--help"], "prog") == 0
-    assert capsys.readouterr().out.startswith("Usage: prog [OPTIONS]")
+    assert run(ROOT, ["start", "--help"], "prog") == 0
+    assert capsys.readouterr().out.startswith("Usage: prog start [flags]")

@@ -1,0 +1,33 @@
+"""Runs the command line of a daemon whose only subcommand is `start`: the gRPC proxy or the gateway."""
+
+import sys
+from collections.abc import Iterable, Sequence
+
+from kvorum.cli.commands import EXIT_FAILED, Command, Invocation, flags_of, handler
+from kvorum.cli.flags import BadFlag, HelpRequested, parse
+from kvorum.cli.help import usage
+
+
+def run(group: Command, arguments: Sequence[str], program: str) -> int:
+    """Run the subcommand and return its exit code: 0 after help, 1 after a usage error. Flags may precede it."""
+    root = group._replace(name=program)
+    (start,) = root.commands
+    path = (root, start) if start.name in arguments else (root,)
+    try:
+        given = parse(flags_of(path), arguments[1:] if "--" in arguments[:1] else arguments)
+        if not given.arguments:
+            raise BadFlag("Missing command.") if arguments else HelpRequested
+        if (name := given.arguments.pop(0)) != start.name:
+            raise BadFlag(f"No such command {name!r}.")
+        return handler(start)(Invocation(path, given)) or 0
+    except HelpRequested:
+        sys.stdout.write(usage(path).replace("\n", f"\n\n{path[-1].help}\n", 1))
+        return 0
+    except BadFlag as error:
+        sys.stderr.write(f"Error: {error}\n{usage(path)}")
+        return EXIT_FAILED
+
+
+def trimmed(items: Iterable[str]) -> tuple[str, ...]:
+    """The items of a list flag without surrounding blanks. Empty items are dropped."""
+    return tuple(filter(None, map(str.strip, items)))
