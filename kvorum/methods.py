@@ -1,74 +1,88 @@
-"""Methods of the API by name, as paths of requests."""
+"""The table of the API's RPCs. Each constant is a gRPC path. This module does not import protobuf."""
 
 from typing import Final
 
-RANGE: Final = "/etcdserverpb.KV/Range"
-RANGE_STREAM: Final = "/etcdserverpb.KV/RangeStream"
-PUT: Final = "/etcdserverpb.KV/Put"
-DELETE_RANGE: Final = "/etcdserverpb.KV/DeleteRange"
-TXN: Final = "/etcdserverpb.KV/Txn"
-COMPACT: Final = "/etcdserverpb.KV/Compact"
-WRITES: Final = (PUT, DELETE_RANGE, TXN, COMPACT)
+BY_NAME: Final[dict[str, str]] = {}
+"""Method name -> gRPC path. `Watch` is the watch on keys, not that of the health service."""
+JSON_PATHS: Final[dict[str, str]] = {}
+"""HTTP path in the JSON gateway -> gRPC path."""
+UNARY: Final[list[str]] = []
+STREAMING: Final[list[str]] = []
+IDEMPOTENT: Final[set[str]] = set()
+"""Unary RPCs that are safe to retry."""
 
-WATCH: Final = "/etcdserverpb.Watch/Watch"
 
-LEASE_GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
-LEASE_REVOKE: Final = "/etcdserverpb.Lease/LeaseRevoke"
-KEEP_ALIVE: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
-TIME_TO_LIVE: Final = "/etcdserverpb.Lease/LeaseTimeToLive"
-LEASE_LEASES: Final = "/etcdserverpb.Lease/LeaseLeases"
-LEASE: Final = (LEASE_GRANT, LEASE_REVOKE, TIME_TO_LIVE, LEASE_LEASES)
+def _rpc(path: str, *json_paths: str, streaming: bool = False, idempotent: bool = False) -> str:
+    BY_NAME.setdefault(path.rpartition("/")[2], path)
+    for json_path in json_paths:
+        JSON_PATHS[f"/v3/{json_path}"] = path
+    (STREAMING if streaming else UNARY).append(path)
+    if idempotent:
+        IDEMPOTENT.add(path)
+    return path
 
-MEMBER_LIST: Final = "/etcdserverpb.Cluster/MemberList"
-CLUSTER: Final = (
-    MEMBER_LIST,
-    *(f"/etcdserverpb.Cluster/Member{name}" for name in ("Add", "Remove", "Update", "Promote")),
+
+RANGE: Final = _rpc("/etcdserverpb.KV/Range", "kv/range", idempotent=True)
+RANGE_STREAM: Final = _rpc("/etcdserverpb.KV/RangeStream", streaming=True)
+PUT: Final = _rpc("/etcdserverpb.KV/Put", "kv/put")
+DELETE_RANGE: Final = _rpc("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
+TXN: Final = _rpc("/etcdserverpb.KV/Txn", "kv/txn")
+COMPACT: Final = _rpc("/etcdserverpb.KV/Compact", "kv/compaction")
+
+WATCH: Final = _rpc("/etcdserverpb.Watch/Watch", "watch", streaming=True)
+
+LEASE_GRANT: Final = _rpc("/etcdserverpb.Lease/LeaseGrant", "lease/grant")
+LEASE_REVOKE: Final = _rpc("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke", "kv/lease/revoke")
+KEEP_ALIVE: Final = _rpc("/etcdserverpb.Lease/LeaseKeepAlive", "lease/keepalive", streaming=True)
+TIME_TO_LIVE: Final = _rpc(
+    "/etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", idempotent=True
 )
+LEASE_LEASES: Final = _rpc("/etcdserverpb.Lease/LeaseLeases", "lease/leases", "kv/lease/leases", idempotent=True)
 
-ALARM: Final = "/etcdserverpb.Maintenance/Alarm"
-STATUS: Final = "/etcdserverpb.Maintenance/Status"
-HASH: Final = "/etcdserverpb.Maintenance/Hash"
-HASH_KV: Final = "/etcdserverpb.Maintenance/HashKV"
-SNAPSHOT: Final = "/etcdserverpb.Maintenance/Snapshot"
-MAINTENANCE: Final = (
-    *(ALARM, STATUS, HASH, HASH_KV),
-    *(f"/etcdserverpb.Maintenance/{name}" for name in ("Defragment", "MoveLeader", "Downgrade")),
-)
+MEMBER_ADD: Final = _rpc("/etcdserverpb.Cluster/MemberAdd", "cluster/member/add")
+MEMBER_REMOVE: Final = _rpc("/etcdserverpb.Cluster/MemberRemove", "cluster/member/remove")
+MEMBER_UPDATE: Final = _rpc("/etcdserverpb.Cluster/MemberUpdate", "cluster/member/update")
+MEMBER_LIST: Final = _rpc("/etcdserverpb.Cluster/MemberList", "cluster/member/list", idempotent=True)
+MEMBER_PROMOTE: Final = _rpc("/etcdserverpb.Cluster/MemberPromote", "cluster/member/promote")
 
-AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
-AUTH_STATUS: Final = "/etcdserverpb.Auth/AuthStatus"
-USER_GET: Final = "/etcdserverpb.Auth/UserGet"
-USER_LIST: Final = "/etcdserverpb.Auth/UserList"
-ROLE_GET: Final = "/etcdserverpb.Auth/RoleGet"
-ROLE_LIST: Final = "/etcdserverpb.Auth/RoleList"
-ROLE_GRANT_PERMISSION: Final = "/etcdserverpb.Auth/RoleGrantPermission"
-ROLE_REVOKE_PERMISSION: Final = "/etcdserverpb.Auth/RoleRevokePermission"
-PERMISSION_CHANGES: Final = (
-    *(f"/etcdserverpb.Auth/Auth{name}" for name in ("Enable", "Disable")),
-    *(f"/etcdserverpb.Auth/User{name}" for name in ("Add", "Delete", "ChangePassword", "GrantRole", "RevokeRole")),
-    *(f"/etcdserverpb.Auth/Role{name}" for name in ("Add", "Delete")),
-    *(ROLE_GRANT_PERMISSION, ROLE_REVOKE_PERMISSION),
-)
-"""What changes who may read or write what."""
-AUTH: Final = (AUTHENTICATE, AUTH_STATUS, USER_GET, USER_LIST, ROLE_GET, ROLE_LIST, *PERMISSION_CHANGES)
+ALARM: Final = _rpc("/etcdserverpb.Maintenance/Alarm", "maintenance/alarm")
+STATUS: Final = _rpc("/etcdserverpb.Maintenance/Status", "maintenance/status", idempotent=True)
+DEFRAGMENT: Final = _rpc("/etcdserverpb.Maintenance/Defragment", "maintenance/defragment")
+HASH: Final = _rpc("/etcdserverpb.Maintenance/Hash", "maintenance/hash", idempotent=True)
+HASH_KV: Final = _rpc("/etcdserverpb.Maintenance/HashKV", "maintenance/hashkv", idempotent=True)
+SNAPSHOT: Final = _rpc("/etcdserverpb.Maintenance/Snapshot", "maintenance/snapshot", streaming=True)
+MOVE_LEADER: Final = _rpc("/etcdserverpb.Maintenance/MoveLeader", "maintenance/transfer-leadership")
+DOWNGRADE: Final = _rpc("/etcdserverpb.Maintenance/Downgrade", "maintenance/downgrade")
 
-LOCK: Final = "/v3lockpb.Lock/Lock"
-UNLOCK: Final = "/v3lockpb.Lock/Unlock"
+AUTH_ENABLE: Final = _rpc("/etcdserverpb.Auth/AuthEnable", "auth/enable")
+AUTH_DISABLE: Final = _rpc("/etcdserverpb.Auth/AuthDisable", "auth/disable")
+AUTH_STATUS: Final = _rpc("/etcdserverpb.Auth/AuthStatus", "auth/status", idempotent=True)
+AUTHENTICATE: Final = _rpc("/etcdserverpb.Auth/Authenticate", "auth/authenticate", idempotent=True)
+USER_ADD: Final = _rpc("/etcdserverpb.Auth/UserAdd", "auth/user/add")
+USER_GET: Final = _rpc("/etcdserverpb.Auth/UserGet", "auth/user/get", idempotent=True)
+USER_LIST: Final = _rpc("/etcdserverpb.Auth/UserList", "auth/user/list", idempotent=True)
+USER_DELETE: Final = _rpc("/etcdserverpb.Auth/UserDelete", "auth/user/delete")
+USER_CHANGE_PASSWORD: Final = _rpc("/etcdserverpb.Auth/UserChangePassword", "auth/user/changepw")
+USER_GRANT_ROLE: Final = _rpc("/etcdserverpb.Auth/UserGrantRole", "auth/user/grant")
+USER_REVOKE_ROLE: Final = _rpc("/etcdserverpb.Auth/UserRevokeRole", "auth/user/revoke")
+ROLE_ADD: Final = _rpc("/etcdserverpb.Auth/RoleAdd", "auth/role/add")
+ROLE_GET: Final = _rpc("/etcdserverpb.Auth/RoleGet", "auth/role/get", idempotent=True)
+ROLE_LIST: Final = _rpc("/etcdserverpb.Auth/RoleList", "auth/role/list", idempotent=True)
+ROLE_DELETE: Final = _rpc("/etcdserverpb.Auth/RoleDelete", "auth/role/delete")
+ROLE_GRANT_PERMISSION: Final = _rpc("/etcdserverpb.Auth/RoleGrantPermission", "auth/role/grant")
+ROLE_REVOKE_PERMISSION: Final = _rpc("/etcdserverpb.Auth/RoleRevokePermission", "auth/role/revoke")
 
-CAMPAIGN: Final = "/v3electionpb.Election/Campaign"
-PROCLAIM: Final = "/v3electionpb.Election/Proclaim"
-LEADER: Final = "/v3electionpb.Election/Leader"
-OBSERVE: Final = "/v3electionpb.Election/Observe"
-RESIGN: Final = "/v3electionpb.Election/Resign"
-ELECTION: Final = (PROCLAIM, LEADER, RESIGN)
+LOCK: Final = _rpc("/v3lockpb.Lock/Lock", "lock/lock")
+UNLOCK: Final = _rpc("/v3lockpb.Lock/Unlock", "lock/unlock")
 
-HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
-HEALTH_WATCH: Final = "/grpc.health.v1.Health/Watch"
+CAMPAIGN: Final = _rpc("/v3electionpb.Election/Campaign", "election/campaign")
+PROCLAIM: Final = _rpc("/v3electionpb.Election/Proclaim", "election/proclaim")
+LEADER: Final = _rpc("/v3electionpb.Election/Leader", "election/leader", idempotent=True)
+OBSERVE: Final = _rpc("/v3electionpb.Election/Observe", "election/observe", streaming=True)
+RESIGN: Final = _rpc("/v3electionpb.Election/Resign", "election/resign")
 
-IDEMPOTENT: Final = frozenset(
-    {
-        *(RANGE, TIME_TO_LIVE, LEASE_LEASES, MEMBER_LIST, STATUS, HASH, HASH_KV),
-        *(AUTH_STATUS, AUTHENTICATE, USER_GET, USER_LIST, ROLE_GET, ROLE_LIST, LEADER, HEALTH_CHECK),
-    }
-)
-"""Calls that change nothing."""
+HEALTH_CHECK: Final = _rpc("/grpc.health.v1.Health/Check", idempotent=True)
+HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
+
+PERMISSION_CHANGES: Final = [path for path in UNARY if ".Auth/" in path and path not in IDEMPOTENT]
+"""RPCs that can change a user's access to keys."""

@@ -4,9 +4,12 @@ import re
 import socket
 from typing import Final, NamedTuple
 
+from kvorum.cli.quoting import quoted
+
 _SPLIT: Final = re.compile(r"(?:([A-Za-z][A-Za-z0-9+.\-]*):)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
 _PORT: Final = re.compile(r"(?::[0-9]*)?")
-_ESCAPES: Final = {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"}
+
+quote: Final = quoted
 
 
 class Url(NamedTuple):
@@ -72,18 +75,6 @@ def ip_text(host: str) -> str | None:
         except (OSError, ValueError):
             continue
     return None
-
-
-def quote(text: str) -> str:
-    """The text in double quotes as error messages show values."""
-    return '"' + "".join(_ESCAPES.get(char) or _escape(char) for char in text) + '"'
-
-
-def _escape(char: str) -> str:
-    if char.isprintable():
-        return char
-    code = ord(char)
-    return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
 def parse_url(text: str) -> Url:

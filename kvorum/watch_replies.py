@@ -11,6 +11,9 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from kvorum.pb.varint import read_varint
+from kvorum.pb.varint import varint as varint
+
 CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"
 FRAGMENT: Final = b"\x38\x01"
@@ -37,28 +40,9 @@ MAX_SHARED: Final = 16
 """Framed replies kept for sharing. Lone watches on many streams have few different ids: mostly 0."""
 
 
-def varint(number: int) -> bytes:
-    """A base-128 varint (protobuf encoding); `number` is not negative."""
-    if number < 0x80:
-        return number.to_bytes()
-    if number < 0x4000:
-        return ((number & 0x7F) << 8 | 0x8000 | number >> 7).to_bytes(2)
-    parts = bytearray()
-    while number > 0x7F:
-        parts.append(number & 0x7F | 0x80)
-        number >>= 7
-    parts.append(number)
-    return bytes(parts)
-
-
-def signed_varint(number: int) -> bytes:
-    """An int64 as protobuf writes it: negative ones take ten bytes."""
-    return varint(number & 0xFFFF_FFFF_FFFF_FFFF)
-
-
 def watch_id_field(watch_id: int) -> bytes:
     """Field 2; empty for id 0."""
-    return _WATCH_ID + signed_varint(watch_id) if watch_id else b""
+    return _WATCH_ID + varint(watch_id) if watch_id else b""
 
 
 class Headers:
@@ -183,15 +167,7 @@ def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[b
     cuts = [0]
     at = 0
     while at < len(events):
-        size, shift = 0, 0
-        next_at = at + 1
-        while True:
-            byte = events[next_at]
-            size |= (byte & 0x7F) << shift
-            shift += 7
-            next_at += 1
-            if byte < 0x80:
-                break
+        size, next_at = read_varint(events, at + 1)
         next_at += size
         if next_at - cuts[-1] > room and at > cuts[-1]:
             cuts.append(at)

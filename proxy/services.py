@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum import methods as paths
@@ -44,6 +44,9 @@ from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 
+_INTERCEPTED: Final = (paths.RANGE, paths.WATCH, paths.KEEP_ALIVE)
+_BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
+
 
 class Service(Protocol):
     """Some methods of the API."""
@@ -64,22 +67,11 @@ class PassThrough:
         self._relays = relays
 
     def unary(self) -> dict[str, UnaryHandler]:
-        passed = (
-            *paths.WRITES,
-            *paths.LEASE,
-            *paths.CLUSTER,
-            *paths.MAINTENANCE,
-            *paths.AUTH,
-            paths.UNLOCK,
-            *paths.ELECTION,
-            paths.HEALTH_CHECK,
-        )
+        passed = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
         return calls.pass_through(self._upstream.call, self._callers, passed)
 
     def streams(self) -> dict[str, StreamOpen]:
-        return self._relays.of(
-            (paths.RANGE_STREAM, paths.SNAPSHOT, paths.LOCK, paths.CAMPAIGN, paths.OBSERVE, paths.HEALTH_WATCH)
-        )
+        return self._relays.of([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
 
 
 class Services:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvorum import methods as paths
+from kvorum.methods import BY_NAME
 from kvorum.pb import plain
 
 if TYPE_CHECKING:
@@ -18,26 +18,11 @@ class PlainMethod(NamedTuple):
     reply: type[plain.Plain]
 
 
-_PATHS: Final = {
-    "Range": paths.RANGE,
-    "Put": paths.PUT,
-    "DeleteRange": paths.DELETE_RANGE,
-    "LeaseGrant": paths.LEASE_GRANT,
-    "LeaseRevoke": paths.LEASE_REVOKE,
-    "LeaseTimeToLive": paths.TIME_TO_LIVE,
-    "LeaseLeases": paths.LEASE_LEASES,
-    "MemberList": paths.MEMBER_LIST,
-    "Status": paths.STATUS,
-    "HashKV": paths.HASH_KV,
-    "Alarm": paths.ALARM,
-}
-
-
 def method_of(request: Message) -> Any:
     """The unary method that takes this request: a `kvorum.client.api.Method`, or as much of one as a call needs."""
     if isinstance(request, plain.Plain):
         name = type(request).__name__.removesuffix("Request")
-        return PlainMethod(_PATHS[name], getattr(plain, f"{name}Response"))
+        return PlainMethod(BY_NAME[name], getattr(plain, f"{name}Response"))
     from kvorum.client import api
 
     return next(one for one in vars(api).values() if isinstance(one, api.Method) and one.request is type(request))

@@ -1,4 +1,4 @@
-"""The metrics page of a member."""
+"""Fetches and parses a member's /metrics for kvorumctl (prometheus_client's parser is four times slower)."""
 
 from __future__ import annotations
 

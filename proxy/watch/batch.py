@@ -6,9 +6,10 @@ from enum import Enum, auto
 from typing import Final
 
 from kvorum.pb.rpc_pb2 import ResponseHeader, WatchResponse
+from kvorum.pb.varint import varint
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.watch import strip_watch
-from kvorum.watch_replies import Reply, split_events, varint
+from kvorum.watch_replies import Reply, split_events
 
 FRAGMENT_BYTES: Final = 1_572_864 + (512 << 10)
 """A reply of so many bytes is cut for those who ask for fragments: the default request limit, and what the reference

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from kvorum.json.routes import PATHS
-from ops.messages import generate
+from kvorum import methods
+from ops.messages import PLAIN_SCHEMA, generate
 from tests.kvorum.api_table import ENUMS, MESSAGES, METHODS
 
 ROOT = Path(__file__).parents[2]
@@ -93,7 +93,13 @@ def test_every_http_path_of_the_gateway() -> None:
     for service, (method, _, _, _, *http_paths) in expected_methods():
         for http_path in http_paths:
             expected[http_path] = f"/{service}/{method}"
-    assert expected == PATHS
+    assert expected == methods.JSON_PATHS
+
+
+def test_the_rpc_table_has_every_method() -> None:
+    kinds = {f"/{service}/{method}": kind for service, (method, _, _, kind, *_) in expected_methods()}
+    assert sorted(methods.UNARY) == sorted(path for path, kind in kinds.items() if kind == "unary")
+    assert sorted(methods.STREAMING) == sorted(path for path, kind in kinds.items() if kind != "unary")
 
 
 def test_every_message_and_no_other() -> None:
@@ -142,3 +148,4 @@ def test_committed_code_is_what_proto_generates(tmp_path: Path) -> None:
     committed = {path: text for path, text in committed.items() if path.suffix in (".py", ".pyi")}
     assert len(fresh) == 2 * len(PROTO_FILES)
     assert fresh == committed
+    assert (tmp_path / PLAIN_SCHEMA).read_text() == (ROOT / PLAIN_SCHEMA).read_text()

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from kvorum.cli.go_json import dumps
 from kvorum.pb import mvcc_pb2, plain, rpc_pb2
 from kvorum.pb.pool import is_repeated
-from kvorum.watch_replies import varint
+from kvorum.pb.varint import varint
 
-NAMES = [line.split()[0] for line in plain.TYPES.splitlines() if line]
+NAMES = list(plain.TYPES)
 THEIRS = {name: getattr(rpc_pb2, name, None) or getattr(mvcc_pb2, name) for name in NAMES}
 
 KINDS = {

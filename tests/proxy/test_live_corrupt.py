@@ -19,16 +19,8 @@ from tests.servers import start_proxy
 GARBAGE: Final = (b"\xff\xff", b"\x0a\x7f", b"\x0a\x01\xff")
 """Cut short, a header cut short, and one whose header is no message."""
 
-UNARY: Final = (
-    paths.RANGE,
-    *paths.WRITES,
-    *paths.LEASE,
-    *paths.MAINTENANCE,
-    *paths.AUTH,
-    paths.UNLOCK,
-    *paths.ELECTION,
-)
 STREAMS: Final = (paths.WATCH, paths.KEEP_ALIVE, paths.LOCK, paths.CAMPAIGN, paths.OBSERVE, paths.RANGE_STREAM)
+UNARY: Final = [path for path in paths.UNARY if path not in (*STREAMS, paths.HEALTH_CHECK) and ".Cluster/" not in path]
 TIMEOUT_S: Final = 1.0
 FILE: Final = """
 reader: {user: counter, password: secret}
@@ -64,7 +56,7 @@ def babbling(reply: bytes) -> Serving:
     def open_stream(stream: ServerStream, head: Head) -> Babbling:
         return Babbling(stream, reply)
 
-    unary = dict.fromkeys((*UNARY, *paths.CLUSTER, paths.HEALTH_CHECK), answer)
+    unary = dict.fromkeys(set(paths.UNARY) - set(STREAMS), answer)
     return Serving(unary=unary, streams=dict.fromkeys((*STREAMS, paths.HEALTH_WATCH), open_stream))
 
 

@@ -9,27 +9,9 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.mvcc_pb2 import KeyValue
-
-SHORT: Final = 1 << 11
-"""`VARINT` has all numbers below."""
-
-_LAST: Final = [bytes((n,)) for n in range(128)]
-_NOT_LAST: Final = [bytes((n | 128,)) for n in range(128)]
-
-# The varints of lengths and small numbers come from this table: 0.03 us against 0.3 us for the loop. It is small, since
-# whoever writes one put at a time finds nothing of it in the processor's caches.
-VARINT: Final = _LAST + [low + high for high in _LAST[1 : SHORT >> 7] for low in _NOT_LAST]
-
-
-def varint(number: int) -> bytes:
-    """The base-128 varint of an int64 or uint64; a negative number takes ten bytes (protobuf encoding, int64)."""
-    if 0 <= number < SHORT:
-        return VARINT[number]
-    if number < 0:
-        number += 1 << 64
-    if number < SHORT << 7:
-        return _NOT_LAST[number & 127] + VARINT[number >> 7]
-    return _NOT_LAST[number & 127] + _NOT_LAST[number >> 7 & 127] + varint(number >> 14)
+from kvorum.pb.varint import SHORT as SHORT
+from kvorum.pb.varint import VARINT as VARINT
+from kvorum.pb.varint import varint as varint
 
 
 def key_value(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> bytes:

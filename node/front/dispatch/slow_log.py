@@ -6,52 +6,20 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from kvorum import methods
+from kvorum.methods import STATUS as STATUS
 from kvorum.node.links.request_text import message_text, range_count, request_text, second_field
 from kvorum.node.links.requests import Op
 from kvorum.node.slow_log import SlowLog, duration_text
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
-STATUS: Final = "/etcdserverpb.Maintenance/Status"
+_UNARY: Final = {name.upper(): path for name, path in methods.BY_NAME.items() if path in methods.UNARY}
 
 METHODS: Final[dict[int, str]] = {
-    Op.RANGE: "/etcdserverpb.KV/Range",
-    Op.PUT: "/etcdserverpb.KV/Put",
-    Op.DELETE_RANGE: "/etcdserverpb.KV/DeleteRange",
-    Op.TXN: "/etcdserverpb.KV/Txn",
-    Op.TXN_READ: "/etcdserverpb.KV/Txn",
-    Op.COMPACT: "/etcdserverpb.KV/Compact",
-    Op.LEASE_GRANT: "/etcdserverpb.Lease/LeaseGrant",
-    Op.LEASE_REVOKE: "/etcdserverpb.Lease/LeaseRevoke",
-    Op.LEASE_TIME_TO_LIVE: "/etcdserverpb.Lease/LeaseTimeToLive",
-    Op.LEASE_LEASES: "/etcdserverpb.Lease/LeaseLeases",
-    Op.MEMBER_ADD: "/etcdserverpb.Cluster/MemberAdd",
-    Op.MEMBER_REMOVE: "/etcdserverpb.Cluster/MemberRemove",
-    Op.MEMBER_UPDATE: "/etcdserverpb.Cluster/MemberUpdate",
-    Op.MEMBER_PROMOTE: "/etcdserverpb.Cluster/MemberPromote",
-    Op.MEMBER_LIST: "/etcdserverpb.Cluster/MemberList",
-    Op.ALARM: "/etcdserverpb.Maintenance/Alarm",
-    Op.DOWNGRADE: "/etcdserverpb.Maintenance/Downgrade",
-    Op.DOWNGRADE_VALIDATE: "/etcdserverpb.Maintenance/Downgrade",
-    Op.HASH: "/etcdserverpb.Maintenance/Hash",
-    Op.HASH_KV: "/etcdserverpb.Maintenance/HashKV",
-    Op.DEFRAGMENT: "/etcdserverpb.Maintenance/Defragment",
-    Op.MOVE_LEADER: "/etcdserverpb.Maintenance/MoveLeader",
-    Op.AUTH_STATUS: "/etcdserverpb.Auth/AuthStatus",
-    Op.AUTH_ENABLE: "/etcdserverpb.Auth/AuthEnable",
-    Op.AUTH_DISABLE: "/etcdserverpb.Auth/AuthDisable",
-    Op.USER_ADD: "/etcdserverpb.Auth/UserAdd",
-    Op.USER_DELETE: "/etcdserverpb.Auth/UserDelete",
-    Op.USER_CHANGE_PASSWORD: "/etcdserverpb.Auth/UserChangePassword",
-    Op.USER_GRANT_ROLE: "/etcdserverpb.Auth/UserGrantRole",
-    Op.USER_REVOKE_ROLE: "/etcdserverpb.Auth/UserRevokeRole",
-    Op.USER_GET: "/etcdserverpb.Auth/UserGet",
-    Op.USER_LIST: "/etcdserverpb.Auth/UserList",
-    Op.ROLE_ADD: "/etcdserverpb.Auth/RoleAdd",
-    Op.ROLE_DELETE: "/etcdserverpb.Auth/RoleDelete",
-    Op.ROLE_GRANT_PERMISSION: "/etcdserverpb.Auth/RoleGrantPermission",
-    Op.ROLE_REVOKE_PERMISSION: "/etcdserverpb.Auth/RoleRevokePermission",
-    Op.ROLE_GET: "/etcdserverpb.Auth/RoleGet",
-    Op.ROLE_LIST: "/etcdserverpb.Auth/RoleList",
+    # Op.AUTHENTICATE is only one step of its RPC.
+    **{op: path for op in Op if op != Op.AUTHENTICATE and (path := _UNARY.get(op.name.replace("_", "")))},
+    Op.TXN_READ: methods.TXN,
+    Op.DOWNGRADE_VALIDATE: methods.DOWNGRADE,
 }
 
 

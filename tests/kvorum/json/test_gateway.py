@@ -9,7 +9,8 @@ from kvorum import errors
 from kvorum.errors import Code
 from kvorum.json.call import THREAD_BYTES, metadata_of
 from kvorum.json.gateway import JsonGateway
-from kvorum.json.routes import METHODS, PATHS, ROUTES
+from kvorum.json.routes import METHODS, ROUTES
+from kvorum.methods import JSON_PATHS
 from kvorum.node.front.http.access import Access
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
@@ -199,8 +200,8 @@ def test_j18_other_forms_of_a_path(world: World, path: str) -> None:
 
 def test_j19_every_call_but_range_stream_has_its_paths() -> None:
     assert ROUTES["/v3/maintenance/hashkv"].path == "/etcdserverpb.Maintenance/HashKV"
-    assert set(METHODS) - set(PATHS.values()) == {"/etcdserverpb.KV/RangeStream"}
-    assert len(PATHS) == 51
+    assert set(METHODS) - set(JSON_PATHS.values()) == {"/etcdserverpb.KV/RangeStream"}
+    assert len(JSON_PATHS) == 51
 
 
 def test_a_call_that_no_service_answers(world: World) -> None:
