@@ -88,11 +88,11 @@ class Benchmark:
                 self.latencies["event"] = Latencies()
             receivers = [asyncio.create_task(self._guarded(self._receive(watch))) for watch in watches]
             request = {"put": self._put, "range": self._range, "txn": self._txn, "watch": self._put_timestamp}[name]
-            began, cpu_before = time.monotonic(), time.process_time()
+            began, cpu_before = time.perf_counter(), time.process_time()
             await self._send(name, self._given["total"], request, requests)
-            requests.seconds = time.monotonic() - began
+            requests.seconds = time.perf_counter() - began
             await self._await_events(set(receivers))
-            self.seconds, self.cpu_s = time.monotonic() - began, time.process_time() - cpu_before
+            self.seconds, self.cpu_s = time.perf_counter() - began, time.process_time() - cpu_before
             if watches:
                 self.latencies["event"].seconds = self.seconds
 
@@ -105,19 +105,19 @@ class Benchmark:
             self.stop(failed(error))
 
     async def _send(self, label: str, total: int, request: Request, latencies: Latencies) -> None:
-        numbers, rate, began = iter(range(total)), self._given["rate"], time.monotonic()
+        numbers, rate, began = iter(range(total)), self._given["rate"], time.perf_counter()
 
         async def work(client: int) -> None:
             for number in numbers:
                 # A request that is late because all clients were busy counts from the time that it was due.
-                start = due = began + number / rate if rate else time.monotonic()
-                while not self.failure and (early_s := due - time.monotonic()) > 0:
+                start = due = began + number / rate if rate else time.perf_counter()
+                while not self.failure and (early_s := due - time.perf_counter()) > 0:
                     await asyncio.sleep(min(early_s, POLL_S))
-                    start = time.monotonic()
+                    start = time.perf_counter()
                 if self.failure:
                     return
                 await request(self._connections[number % len(self._connections)], client, number)
-                latencies.add(time.monotonic() - start)
+                latencies.add(time.perf_counter() - start)
                 progress.advance(1)
 
         with ProgressBar(label, total) as progress:
@@ -137,7 +137,7 @@ class Benchmark:
         await connection.put(self._key(number % self._keys), self._value())
 
     async def _put_timestamp(self, connection: AsyncClient, _client: int, number: int) -> None:
-        value = TIMESTAMP.pack(time.monotonic()) + self._value()[TIMESTAMP.size :]
+        value = TIMESTAMP.pack(time.perf_counter()) + self._value()[TIMESTAMP.size :]
         await connection.put(self._key(number % self._keys), value)
 
     async def _range(self, connection: AsyncClient, _client: int, _number: int) -> None:
@@ -166,7 +166,7 @@ class Benchmark:
         latencies, missing = self.latencies["event"], self._given["total"]
         while missing > 0:
             events = (await watch.next()).events
-            now = time.monotonic()
+            now = time.perf_counter()
             for event in events:
                 value = event.kv.value
                 if len(value) != self._value_size:
@@ -175,14 +175,14 @@ class Benchmark:
             missing -= len(events)
 
     async def _await_events(self, receivers: set[asyncio.Task[None]]) -> None:
-        last_event_at = time.monotonic()
+        last_event_at = time.perf_counter()
         while receivers and not self.failure:
             before = self.latencies["event"].count
             done, receivers = await asyncio.wait(receivers, timeout=POLL_S)
             await asyncio.gather(*done)
             if done or self.latencies["event"].count > before:
-                last_event_at = time.monotonic()
-            elif time.monotonic() - last_event_at > self._timeout_s:
+                last_event_at = time.perf_counter()
+            elif time.perf_counter() - last_event_at > self._timeout_s:
                 self.stop(CommandFailed(f"{len(receivers)} watchers timed out waiting for events"))
         for receiver in receivers:
             receiver.cancel()

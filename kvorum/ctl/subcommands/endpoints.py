@@ -117,7 +117,7 @@ def _storage_error(session: Session, endpoint: str) -> str:
 
 
 def _health(session: Session, endpoint: str) -> Health:
-    began = time.monotonic_ns()
+    began = time.perf_counter_ns()
     error = ""
     try:
         confirm(session, endpoint)
@@ -126,7 +126,7 @@ def _health(session: Session, endpoint: str) -> Health:
         error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
     except CommandFailed as failure:
         error = failure.text
-    return Health(endpoint, not error, format_duration(time.monotonic_ns() - began), error)
+    return Health(endpoint, not error, format_duration(time.perf_counter_ns() - began), error)
 
 
 def confirm(session: Session, endpoint: str) -> None:

@@ -54,17 +54,17 @@ def defragment(call: Invocation) -> int:
     session = Session(call)
     code = 0
     for endpoint in targets(session):
-        began = time.monotonic_ns()
+        began = time.perf_counter_ns()
         try:
             session.ask(DefragmentRequest(), endpoint=endpoint)
         except LoginRefused:
             raise
         except CommandFailed as error:
             code = EXIT_FAILED
-            took = format_duration(time.monotonic_ns() - began)
+            took = format_duration(time.perf_counter_ns() - began)
             sys.stderr.write(f"Failed to defragment etcd member[{endpoint}]. took {took}. ({error.text})\n")
             continue
-        took = format_duration(time.monotonic_ns() - began)
+        took = format_duration(time.perf_counter_ns() - began)
         session.write(f"Finished defragmenting etcd member[{endpoint}]. took {took}\n")
         session.flush()
     return code

@@ -104,13 +104,13 @@ class _Members:
         try:
             status: StatusResponse = session.ask(StatusRequest(), endpoint=endpoint)
         except CommandFailed as error:
-            return MemberSample(time.monotonic(), None, 0.0, (), error.text)
+            return MemberSample(time.perf_counter(), None, 0.0, (), error.text)
         read_s, problems = 0.0, []
         if not status.isLearner:  # which takes no such reads
-            began = time.monotonic()
+            began = time.perf_counter()
             try:
                 confirm(session, endpoint)
-                read_s = time.monotonic() - began
+                read_s = time.perf_counter() - began
             except CommandFailed as error:
                 problems.append(f"no reads: {error.text}")
         samples: Sequence[Sample] = ()
@@ -118,7 +118,7 @@ class _Members:
             samples = read_metrics(endpoint, self._context, timeout_s or 5.0)
         except OSError as error:
             problems.append(f"no metrics: {error}")
-        return MemberSample(time.monotonic(), status, read_s, samples, ", ".join(problems))
+        return MemberSample(time.perf_counter(), status, read_s, samples, ", ".join(problems))
 
 
 def top(call: Invocation) -> int:
