@@ -17,6 +17,7 @@ class Gate(NamedTuple):
     """`inherent`: kvorum works so either way; the gate turns an optimisation inside the reference server."""
 
     stage: Stage
+    help: str
     inherent: bool = False
 
     @property
@@ -25,28 +26,25 @@ class Gate(NamedTuple):
 
 
 STOP_ON_DEFRAGMENT: Final = "StopGRPCServiceOnDefrag"
-"""A member that is defragmented says that it does not serve."""
 INITIAL_CORRUPT_CHECK: Final = "InitialCorruptCheck"
-"""A member compares its data with the others' before it serves."""
 COMPACT_HASH_CHECK: Final = "CompactHashCheck"
-"""The members' data are compared at each compaction."""
 LEASE_CHECKPOINT: Final = "LeaseCheckpoint"
-"""What is left of long leases is logged."""
 LEASE_CHECKPOINT_PERSIST: Final = "LeaseCheckpointPersist"
 SET_MEMBER_LOCAL_ADDRESS: Final = "SetMemberLocalAddr"
 PRIORITY_REQUEST: Final = "PriorityRequest"
-"""Leases can be revoked also when other writes are refused."""
 
 GATES: Final = {
-    STOP_ON_DEFRAGMENT: Gate(Stage.ALPHA),
-    INITIAL_CORRUPT_CHECK: Gate(Stage.ALPHA),
-    COMPACT_HASH_CHECK: Gate(Stage.ALPHA),
-    "TxnModeWriteWithSharedBuffer": Gate(Stage.BETA, inherent=True),
-    LEASE_CHECKPOINT: Gate(Stage.ALPHA),
-    LEASE_CHECKPOINT_PERSIST: Gate(Stage.ALPHA),
-    SET_MEMBER_LOCAL_ADDRESS: Gate(Stage.ALPHA),
-    "FastLeaseKeepAlive": Gate(Stage.BETA, inherent=True),
-    PRIORITY_REQUEST: Gate(Stage.ALPHA),
+    STOP_ON_DEFRAGMENT: Gate(Stage.ALPHA, "Report NOT_SERVING to gRPC health checks during defragmentation."),
+    INITIAL_CORRUPT_CHECK: Gate(Stage.ALPHA, "Check for data corruption at startup by comparing hashes with peers."),
+    COMPACT_HASH_CHECK: Gate(Stage.ALPHA, "Check for data corruption by comparing the members' compaction hashes."),
+    "TxnModeWriteWithSharedBuffer": Gate(Stage.BETA, "Optimises etcd's write transactions.", inherent=True),
+    LEASE_CHECKPOINT: Gate(
+        Stage.ALPHA, "Replicate the remaining TTL of long leases, so that a leader change does not reset it."
+    ),
+    LEASE_CHECKPOINT_PERSIST: Gate(Stage.ALPHA, "Persist lease checkpoints. Requires LeaseCheckpoint."),
+    SET_MEMBER_LOCAL_ADDRESS: Gate(Stage.ALPHA, "Use the advertised peer IP as the source of peer connections."),
+    "FastLeaseKeepAlive": Gate(Stage.BETA, "Optimises etcd's lease renewals.", inherent=True),
+    PRIORITY_REQUEST: Gate(Stage.ALPHA, "Accept lease revocations even when overload rejects other writes."),
 }
 
 _BOOLS: Final = {

@@ -6,6 +6,7 @@ import textwrap
 from typing import Final
 
 from kvorum import API_VERSION, __version__
+from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.table import GROUPS, Flag, Support
 from kvorum.node.flags.values import ValueKind
 
@@ -16,25 +17,25 @@ Usage:
     Start a member.
 
   kvorum --version
-    Show the versions.
+    Print version information.
 
   kvorum -h | --help
-    Show every flag.
+    List all flags.
 
   kvorum gateway
-    Pass TCP connections on to the members of a cluster; kvorum gateway start --help shows its flags.
+    Run a TCP gateway that forwards connections to cluster members. See kvorum gateway start --help.
 
   kvorum grpc-proxy
-    Serve many clients over few connections to a cluster; kvorum grpc-proxy start --help shows its flags.
+    Run a gRPC proxy that serves many clients over a few cluster connections. See kvorum grpc-proxy start --help.
 
   kvorum --config-file FILE
-    Start a member with the settings of a YAML file; other flags and variables are then ignored.
+    Start a member from a YAML configuration file. Other flags and environment variables are ignored.
 """
 
 _RULES: Final = """\
-Every flag may be written with one or two hyphens; its value follows "=" or is the next argument. A boolean stands alone
-or takes "=true" or "=false". Every flag --some-name can also be set by the variable ETCD_SOME_NAME, but not by both.
-What earlier versions of the API called --experimental-some-name is still known by that name.
+Flags take one or two hyphens. A value follows "=" or is the next argument; a boolean flag takes no value, "=true" or
+"=false". The environment variable ETCD_SOME_NAME sets --some-name; setting both is an error. The older
+--experimental-some-name spellings of etcd 3.5 and 3.6 are still accepted.
 """
 
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
@@ -45,16 +46,23 @@ def help_text() -> str:
     parts = [USAGE, _RULES]
     for group, flags in GROUPS.items():
         parts.append(f"{group}:\n" + "".join(_flag_text(flag) for flag in flags))
-    return "\n".join(parts)
+    gates = [
+        _entry(f"{name}={str(gate.default).lower()} ({gate.stage.name.lower()})", gate.help, ignored=gate.inherent)
+        for name, gate in GATES.items()
+    ]
+    return "\n".join([*parts, "Feature gates:\n" + "".join(gates)])
 
 
 def _flag_text(flag: Flag) -> str:
     default = flag.default if flag.kind is not ValueKind.BOOL or flag.default == "true" else "false"
-    about = flag.help
-    if flag.standing is Support.NO_MEANING:
-        about += " Accepted without effect."
+    return _entry(f"--{flag.name} '{default}'", flag.help, ignored=flag.standing is Support.NO_MEANING)
+
+
+def _entry(title: str, about: str, *, ignored: bool) -> str:
+    if ignored:
+        about += " Ignored; accepted for compatibility with etcd."
     lines = textwrap.wrap(about, 112, initial_indent="    ", subsequent_indent="    ")
-    return f"  --{flag.name} '{default}'\n" + "\n".join(lines) + "\n"
+    return f"  {title}\n" + "\n".join(lines) + "\n"
 
 
 def version_text() -> str:
