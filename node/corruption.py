@@ -45,7 +45,7 @@ class Finding(StrEnum):
     PEER_BEHIND = "cannot fetch hash from slow remote peer"
     BEHIND = "cannot fetch hash from remote peer; local member is behind"
     OTHER_CLUSTER = "cluster ID mismatch"
-    UNKNOWN = "the peer has told no hash"
+    UNKNOWN = "the peer returned no hash"
 
 
 def compare(own: StoreHash, told: PeerHash | str) -> Finding:
@@ -183,7 +183,7 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
             continue
         reason = "no response"
         if isinstance(answer, PeerHash):
-            reason = f"it was compacted to {answer.found.compact_revision} before, not to {own.compact_revision}"
+            reason = f"its previous compact revision is {answer.found.compact_revision}, not {own.compact_revision}"
         lines.append(
             LogRecord(Level.WARN, "Skipped peer's hash", {"peer_id": f"{member:x}", "reason": reason, **place})
         )
@@ -230,7 +230,7 @@ def read_question(body: bytes | bytearray) -> int:
     fields = orjson.loads(body)
     revision = fields.get("revision", 0) if isinstance(fields, dict) else None
     if not isinstance(revision, int) or isinstance(revision, bool) or not -(1 << 63) <= revision < 1 << 63:
-        raise ValueError("not a request for a hash")
+        raise ValueError("invalid hash request")
     return revision
 
 
@@ -256,7 +256,7 @@ def read_answer(status: int, body: bytes) -> PeerHash | str:
         numbers = [fields.get(name, 0) for name in ("hash", "compact_revision", "hash_revision")]
         numbers.append(fields["header"].get("revision", 0))
     except (AttributeError, KeyError, TypeError) as error:
-        raise ValueError(f"not a hash: {error!r}") from None
+        raise ValueError(f"invalid hash response: {error!r}") from None
     if not all(type(number) is int for number in numbers):
-        raise ValueError("not a hash: a number is none")
+        raise ValueError("invalid hash response: expected an integer")
     return PeerHash(StoreHash(*numbers[:3]), numbers[3])

@@ -54,7 +54,7 @@ def reject_etcd(data_dir: str) -> None:
     member = Path(data_dir, "member")
     if (member / "snap" / "db").is_file() and not (member / "identity").exists():
         raise DataDirError(
-            f"{data_dir} is a data directory of etcd: convert it with "
+            f"{data_dir} is an etcd data directory: convert it with "
             f"`kvorumutl migrate --from {data_dir} --data-dir NEW_DIR`"
         )
 

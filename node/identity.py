@@ -56,7 +56,7 @@ def read_identity(data_dir: str) -> MemberIdentity | None:
     except OSError as error:
         raise DataDirError(f"cannot access data directory: {failure('open', path, error)}") from None
     except (ValueError, KeyError, TypeError):
-        raise DataDirError(f"{path} is damaged: it should hold the ids of the member and of its cluster") from None
+        raise DataDirError(f"{path} is damaged: expected the member ID and cluster ID") from None
 
 
 def write_identity(data_dir: str, identity: MemberIdentity) -> None:

@@ -92,7 +92,7 @@ def _check_listener(tls: ClientTls | PeerTls, log: Logger) -> None:
     check_readable(tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     server_context(tls)
     if tls.crl_file and not asks_for_certificates(tls):
-        log.warn("certificates are revoked, but nobody is asked for one", crl_file=tls.crl_file)
+        log.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
 
 
 def _guard(tls: ClientTls | PeerTls) -> Guard:

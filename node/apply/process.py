@@ -425,7 +425,7 @@ class Apply:
 
     def _on_forwards(self, frame: Frame) -> None:
         if not self._reads.on_forwards(frame):
-            self._logger.warn("dropped what another member forwarded", size=frame.end - frame.start)
+            self._logger.warn("dropped an invalid message forwarded by a peer", size=frame.end - frame.start)
 
     def _tell_members(self) -> None:
         self._members_told = self._membership.changes

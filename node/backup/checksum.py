@@ -31,7 +31,7 @@ def check(descriptor: int, on_read: Callable[[int], object] = lambda _bytes: Non
     while at < end:
         data = os.pread(descriptor, min(_READ_BYTES, end - at), at)
         if not data:
-            raise Damaged("the file became shorter while it was read")
+            raise Damaged("the file was truncated while being read")
         digest.update(data)
         at += len(data)
         on_read(len(data))

@@ -70,5 +70,5 @@ def compacted_revision(file: BackupDatabase) -> int:
     marks = dict(file.rows(b"meta"))
     found = [marks.get(name) for name in (b"scheduledCompactRev", b"finishedCompactRev")]
     if any(value is not None and len(value) != MARK_BYTES for value in found):
-        raise Damaged("the marks of compaction are no revisions")
+        raise Damaged("the compaction markers are not valid revisions")
     return max((int.from_bytes(value[:8], "big", signed=True) for value in found if value), default=-1)

@@ -41,7 +41,7 @@ class BackupDatabase:
         self.meta = self._read_meta()
         size = os.fstat(descriptor).st_size
         if size < self.size_bytes:
-            raise Damaged(f"the file has {size} bytes of {self.size_bytes}")
+            raise Damaged(f"the file is truncated: {size} of {self.size_bytes} bytes")
         self._seen = bytearray(self.meta.pages)
         self._buckets = self._read_buckets()
 
@@ -70,7 +70,7 @@ class BackupDatabase:
         if root:
             elements = self._walk(root)
         else:
-            elements = _leaf_elements(value[BUCKET_HEADER.size :], f"the page inside of bucket {bucket!r}")
+            elements = _leaf_elements(value[BUCKET_HEADER.size :], f"the inline page of bucket {bucket!r}")
         last = None
         for flags, key, row in elements:
             if flags:
@@ -98,7 +98,7 @@ class BackupDatabase:
         buckets: dict[bytes, bytes] = {}
         for flags, name, value in self._walk(self.meta.root):
             if flags != BUCKET or len(value) < BUCKET_HEADER.size:
-                raise Damaged(f"{name!r} is no bucket")
+                raise Damaged(f"{name!r} is not a bucket")
             buckets[name] = value
         return buckets
 
@@ -122,7 +122,7 @@ class BackupDatabase:
         """A page of a tree with all that it takes."""
         page_bytes, pages = self.meta.page_bytes, self.meta.pages
         if not 2 <= number < pages:
-            raise Damaged(f"page {number} is outside of the file's {pages}")
+            raise Damaged(f"page {number} is beyond the file's {pages} pages")
         page = os.pread(self._descriptor, page_bytes, number * page_bytes)
         own, flags, _, overflow = HEADER.unpack_from(page)
         if own != number:
@@ -131,7 +131,7 @@ class BackupDatabase:
             raise Damaged(f"page {number} has the unknown type {flags:#x}")
         end = number + overflow + 1
         if end > pages:
-            raise Damaged(f"page {number} ends outside of the file's {pages}")
+            raise Damaged(f"page {number} extends beyond the file's {pages} pages")
         if any(self._seen[number:end]):
             raise Damaged(f"page {number} is used twice")
         self._seen[number:end] = b"\1" * (end - number)
@@ -148,7 +148,7 @@ class BackupDatabase:
         head = os.pread(self._descriptor, page_bytes, number * page_bytes)
         own, flags, count, overflow = HEADER.unpack_from(head) if len(head) == page_bytes else (0, 0, 0, 0)
         if own != number or flags != FREELIST:
-            raise Damaged(f"page {number} is no list of free pages")
+            raise Damaged(f"page {number} is not a freelist page")
         data = head[HEADER.size :] + os.pread(self._descriptor, overflow * page_bytes, (number + 1) * page_bytes)
         ids = [int.from_bytes(data[at : at + 8], "little") for at in range(0, len(data) - 7, 8)]
         listed = ids[1 : ids[0] + 1] if count == 0xFFFF else ids[:count]
@@ -157,17 +157,17 @@ class BackupDatabase:
 
 def _leaf_elements(page: bytes, where: str) -> Iterator[tuple[int, bytes, bytes]]:
     if len(page) < HEADER.size:
-        raise Damaged(f"{where} is cut short")
+        raise Damaged(f"{where} is truncated")
     _, flags, count, _ = HEADER.unpack_from(page)
     if flags != LEAF or HEADER.size + count * ELEMENT_BYTES > len(page):
-        raise Damaged(f"{where} is no leaf")
+        raise Damaged(f"{where} is not a leaf page")
     end = len(page)
     at = HEADER.size
     for element, distance, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[at : at + count * ELEMENT_BYTES]):
         key_at = at + distance
         value_at = key_at + key_bytes
         if value_at + value_bytes > end:
-            raise Damaged(f"{where} has a row that ends outside of it")
+            raise Damaged(f"{where} has a row that extends beyond the page")
         yield element, page[key_at:value_at], page[value_at : value_at + value_bytes]
         at += ELEMENT_BYTES
 
@@ -176,5 +176,5 @@ def _children(page: bytes, number: int) -> list[int]:
     count = HEADER.unpack_from(page)[2]
     end = HEADER.size + count * ELEMENT_BYTES
     if not count or end > len(page):
-        raise Damaged(f"page {number} is no branch")
+        raise Damaged(f"page {number} is not a branch page")
     return [child for _, _, child in BRANCH_ELEMENT.iter_unpack(page[HEADER.size : end])]

@@ -62,4 +62,4 @@ def key_of(row: bytes) -> bytes:
     try:
         return KeyValue.FromString(row).key
     except Exception as error:
-        raise Damaged(f"a row of bucket 'key' is no KeyValue: {error}") from None
+        raise Damaged(f"a row of bucket 'key' is not a KeyValue: {error}") from None

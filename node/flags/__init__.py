@@ -61,7 +61,7 @@ def parse(
             raise CheckFailed(f"{quote(line.rest[0])} is not a valid flag")
         if line.given.get("version"):
             return Exit(0, stdout=version_text())
-        notes += [Note(Level.WARN, "flag of old is ignored", {"flag": "--" + name}) for name in line.ignored]
+        notes += [Note(Level.WARN, "obsolete flag is ignored", {"flag": "--" + name}) for name in line.ignored]
         path = line.given.get("config-file", environ.get("ETCD_CONFIG_FILE", ""))
         if path:
             notes.append(Note(Level.INFO, "loading server configuration from file", {"path": path}))

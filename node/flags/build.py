@@ -39,7 +39,7 @@ PROGRESS_INTERVAL_MIN_S: Final = 0.1
 LEARNERS_MAX: Final = 2**31 - 1
 """What the log's entries can hold."""
 WITHOUT_TLS: Final = "key and cert files are given but the URL is http or unix; it is served without TLS"
-WITHOUT_CERTIFICATES: Final = "certificates are asked for but the URL is http or unix; everybody is let in there"
+WITHOUT_CERTIFICATES: Final = "client certificates are required but the URL is http or unix; it accepts any client"
 _HOUR_NS: Final = 3_600_000_000_000
 _NS_PER_S: Final = 1_000_000_000
 
@@ -378,24 +378,20 @@ def _auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
 
 def _warnings(values: Values, config: Config, tls_file: str) -> list[Note]:
     notes = [
-        Note(Level.WARN, "flag has no meaning in kvorum and is ignored", {"flag": "--" + name})
+        Note(Level.WARN, "flag has no effect in kvorum and is ignored", {"flag": "--" + name})
         for name in values.given
         if SETTINGS[name].standing is Support.NO_MEANING
     ]
     notes += [
-        Note(Level.WARN, "flag has no effect without another", {"flag": "--" + name, "other": "--" + needed})
+        Note(Level.WARN, "flag has no effect unless another flag is set", {"flag": "--" + name, "other": "--" + needed})
         for name, needed in checks.without_effect(values.given).items()
     ]
     if config.log.rotation is not None:
         unknown = unknown_settings(values.text("log-rotation-config-json"))
-        notes += [
-            Note(Level.WARN, "unknown setting of the log's rotation is ignored", {"setting": name}) for name in unknown
-        ]
+        notes += [Note(Level.WARN, "unknown log rotation setting is ignored", {"setting": name}) for name in unknown]
     gates = values.gates()
     fixed = [name for name, gate in GATES.items() if gate.inherent and gates[name] != gate.default]
-    notes += [
-        Note(Level.WARN, "feature gate has no meaning in kvorum and is ignored", {"gate": name}) for name in fixed
-    ]
+    notes += [Note(Level.WARN, "feature gate has no effect in kvorum and is ignored", {"gate": name}) for name in fixed]
     if config.name == "default":
         msg = (
             "it isn't recommended to use default name, please set a value for --name. "
@@ -407,17 +403,17 @@ def _warnings(values: Values, config: Config, tls_file: str) -> list[Note]:
     quota = config.quota_backend_bytes
     if quota is not None and quota > SUGGESTED_QUOTA_MAX_BYTES:
         fields = {"quota_size_bytes": quota, "suggested_max_bytes": SUGGESTED_QUOTA_MAX_BYTES}
-        notes.append(Note(Level.WARN, "quota exceeds the maximum that is suggested", fields))
+        notes.append(Note(Level.WARN, "quota exceeds the recommended maximum", fields))
     detail = values.text("metrics")
     if detail not in ("", *MetricsDetail):
-        notes.append(Note(Level.WARN, "unknown metrics; taken for basic", {"metrics": detail}))
+        notes.append(Note(Level.WARN, "unknown --metrics value; using basic", {"metrics": detail}))
     if values.switch("auto-tls") and not config.auto_tls:
         notes.append(Note(Level.WARN, "ignoring client auto TLS since certs given", {}))
     peer_tls = config.peer_tls
     if values.switch("peer-auto-tls") and not peer_tls.auto:
         notes.append(Note(Level.WARN, "ignoring peer auto TLS since certs given", {}))
     elif peer_tls.auto and values.switch("peer-client-cert-auth"):
-        notes.append(Note(Level.WARN, "members make their own certificates, so none is asked for", {}))
+        notes.append(Note(Level.WARN, "peer certificates are not verified with --peer-auto-tls", {}))
     clients = (*config.listen_client_urls, *config.listen_client_http_urls)
     for field, urls, file, prefix, switch in (
         ("client_url", clients, tls_file, "client", "client-cert-auth"),

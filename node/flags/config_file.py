@@ -47,7 +47,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
     except Unreadable as error:
         raise CheckFailed(f"error converting YAML to JSON: yaml: {error}") from None
     if document is not None and not isinstance(document, Section):
-        raise CheckFailed(f"error unmarshaling JSON: {path} holds no map of settings")
+        raise CheckFailed(f"error unmarshaling JSON: {path} is not a map of settings")
     given: dict[str, object] = {}
     notes: list[Note] = []
     for key, name, value in _settings(document, KEYS):
@@ -62,7 +62,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
         if name in given:
             if decides(key):
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
-            notes.append(Note(Level.WARN, "key is set again in the configuration file; the last counts", fields))
+            notes.append(Note(Level.WARN, "duplicate key in the configuration file; using the last value", fields))
         given[name] = _read(key, name, value)
     # Unlike the command line, the file may say where to listen and not where clients find that, and no years.
     given.setdefault("advertise-client-urls", ())
@@ -97,8 +97,7 @@ def _check_harmless(key: str) -> None:
     if key.casefold() not in IGNORED and (near or decides(key)):
         hint = f"; did you mean {near}?" if near else ""
         raise CheckFailed(
-            f"unknown key {key} in the configuration file, "
-            f"which would decide who may connect or which cluster is formed{hint}"
+            f"unknown key {key} in the configuration file, which may affect access control or cluster bootstrap{hint}"
         )
 
 

@@ -29,7 +29,7 @@ def ask_kernel(what: int) -> bytes:
             parts.append(sock.recv(1 << 16))
             kinds = {kind for kind, _ in _messages(parts[-1])}
             if _ERROR in kinds:
-                raise OSError(errno.EIO, "the kernel does not tell its routes")
+                raise OSError(errno.EIO, "cannot read the kernel routing table")
             if _DONE in kinds:
                 return b"".join(parts)
 

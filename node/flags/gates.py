@@ -41,7 +41,7 @@ GATES: Final = {
     LEASE_CHECKPOINT: Gate(
         Stage.ALPHA, "Replicate the remaining TTL of long leases, so that a leader change does not reset it."
     ),
-    LEASE_CHECKPOINT_PERSIST: Gate(Stage.ALPHA, "Persist lease checkpoints. Requires LeaseCheckpoint."),
+    LEASE_CHECKPOINT_PERSIST: Gate(Stage.ALPHA, "Lease checkpoints are always persisted. Requires LeaseCheckpoint."),
     SET_MEMBER_LOCAL_ADDRESS: Gate(Stage.ALPHA, "Use the advertised peer IP as the source of peer connections."),
     "FastLeaseKeepAlive": Gate(Stage.BETA, "Optimises etcd's lease renewals.", inherent=True),
     PRIORITY_REQUEST: Gate(Stage.ALPHA, "Accept lease revocations even when overload rejects other writes."),

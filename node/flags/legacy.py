@@ -72,7 +72,7 @@ def modernise(given: Mapping[str, object]) -> tuple[dict[str, object], list[Note
         else:
             gates[gate] = bool(given[older])
         fields = {"flag": f"--{older}", "instead": f"--{name}" if gate is None else f"--feature-gates={gate}=true"}
-        notes.append(Note(Level.WARN, "flag has another name today", fields))
+        notes.append(Note(Level.WARN, "flag has been renamed", fields))
     if gates:
         named = today.get("feature-gates") or parse_gates("")
         assert isinstance(named, dict)

@@ -43,7 +43,7 @@ def _settings(text: str) -> dict[str, object]:
     if settings is None:
         return {}
     if not isinstance(settings, dict):
-        raise CheckFailed(f"invalid log rotation config: {text} is no object")
+        raise CheckFailed(f"invalid log rotation config: {text} is not a JSON object")
     return {name.casefold(): value for name, value in settings.items()}
 
 
@@ -51,7 +51,7 @@ def _number(name: str, value: object) -> int:
     if value is None:
         return 0
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise CheckFailed(f"invalid log rotation config: {name} must be a whole number, and not below 0")
+        raise CheckFailed(f"invalid log rotation config: {name} must be a non-negative integer")
     return value
 
 

@@ -100,7 +100,7 @@ def _settings(node: MappingNode) -> tuple[tuple[str, Value], ...]:
     merged: dict[str, Value] = {}
     for key, value in node.value:
         if not isinstance(key, ScalarNode):
-            raise MarkedYAMLError(problem="a key is no text", problem_mark=key.start_mark)
+            raise MarkedYAMLError(problem="a key is not a string", problem_mark=key.start_mark)
         if key.tag == _MERGE:
             for other in value.value if isinstance(value, SequenceNode) else (value,):
                 if isinstance(other, MappingNode):

@@ -93,7 +93,7 @@ class Generation:
                 if self.state in (GenerationState.STARTING, GenerationState.READY):
                     self.state, self.reason = GenerationState.RESTARTING, text
             case ControlMessage.STOP:
-                raise AssertionError("a child does not say stop")
+                raise AssertionError("unexpected stop message from a child")
 
     def ended(self, name: str, exit_status: int | None) -> None:
         """A child is gone: `exit_status` is its exit code, or minus the number of the signal that killed it."""
@@ -115,7 +115,7 @@ class Generation:
             if silent_s <= BUSY_LIMIT_S and is_busy(name):
                 child.busy_s = silent_s
             if now_s >= child.deadline_s:
-                self.fail(name, f"silent for {child.limit_s + int(child.busy_s):g} s")
+                self.fail(name, f"no heartbeat for {child.limit_s + int(child.busy_s):g} s")
 
     def next_check_s(self) -> float | None:
         """When silence would next be too long; None while all are in long operations."""

@@ -178,10 +178,10 @@ class Supervisor:
             wait_s: float | None
             if generation.state is GenerationState.RESTARTING:
                 wait_s = restarts.after_request(lived_s)
-                self._log.info("all processes are started again", reason=generation.reason, generation=number)
+                self._log.info("restarting all member processes", reason=generation.reason, generation=number)
             else:
                 wait_s = None if generation.is_fatal else restarts.after_failure(was_ready, lived_s)
-                again = "a process of the member failed; all are started again"
+                again = "a member process failed; restarting all processes"
                 self._log.error(
                     again if wait_s is not None else "the member failed",
                     process=generation.failed_child,
@@ -270,7 +270,7 @@ class Supervisor:
         return was_ready
 
     def _say_ready(self, number: int) -> None:
-        self._log.info("all processes of the member are ready", generation=number)
+        self._log.info("all member processes are ready", generation=number)
         for listener in self._client_listeners:
             if listener.serves is ListenerKind.METRICS:
                 self._log.info("serving metrics", address=str(listener.url))
@@ -320,9 +320,9 @@ class Supervisor:
             word, text = decode(packet)
             generation.heard(child.name, word, text, self._awake_s())
             if word is ControlMessage.LONG_BEGIN:
-                self._log.info("long operation begins", process=child.name, operation=text)
+                self._log.info("long operation started", process=child.name, operation=text)
             elif word is ControlMessage.FAILED:
-                self._log.warn("a process reports its failure", process=child.name, error=text)
+                self._log.warn("a member process reported a failure", process=child.name, error=text)
 
     def _take_signals(self) -> None:
         for number in os.read(self._signal_fd, 4096):
@@ -364,7 +364,7 @@ class Supervisor:
                 self._turn(generation, left_s)
         left = [child.name for child in self._children if child.alive]
         if left and not failed:
-            self._log.warn("processes did not stop in time and are killed", processes=left)
+            self._log.warn("processes did not stop in time; killing them", processes=left)
         self._kill_all()
         self._log.info("closed etcd server", **fields)
 

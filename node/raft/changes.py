@@ -108,7 +108,7 @@ def conf_change(op: int, change: MemberChange, batch: bytes) -> ConfChange:
         case Op.MEMBER_UPDATE:
             type_ = ChangeType.UPDATE
         case _:
-            raise AssertionError(f"op {op} changes no members")
+            raise AssertionError(f"op {op} is not a membership change")
     return ConfChange(((type_, change.ID),), context=batch)
 
 

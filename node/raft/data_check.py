@@ -25,8 +25,8 @@ def check_owner(metadata: bytes, member_id: int, cluster_id: int, *, data_dir: s
     if metadata != METADATA.pack(member_id, cluster_id):
         owner = "{:x} of cluster {:x}".format(*METADATA.unpack(metadata))
         raise LogMismatch(
-            f"the log {wal_path} is that of member {owner}, but the data directory {data_dir} "
-            f"is that of member {member_id:x} of cluster {cluster_id:x}"
+            f"the WAL {wal_path} belongs to member {owner}, but the data directory {data_dir} "
+            f"belongs to member {member_id:x} of cluster {cluster_id:x}"
         )
 
 
@@ -50,7 +50,7 @@ def check_position(
     else:
         return
     raise LogMismatch(
-        f"the store {db_path} stands at entry {index} of term {term}, but the log {wal_path} {mismatch}: "
+        f"the store {db_path} is at entry {index} of term {term}, but the WAL {wal_path} {mismatch}: "
         "they do not belong together, one of them was replaced or is missing"
     )
 

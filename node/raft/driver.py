@@ -291,7 +291,7 @@ class Driver:
             assert message.sender == sender or message.type in (MessageType.PROP, MessageType.READ_INDEX)
             if message.type is MessageType.PROP:
                 if not changes.is_proposal(message.entries):  # in the log it would end every member, again and again
-                    self._logger.warn("dropped a proposal that is none", sender=f"{sender:x}")
+                    self._logger.warn("dropped a malformed proposal", sender=f"{sender:x}")
                 elif message.entries[0][2] == EntryType.NORMAL:
                     until = self._now() + self._request_timeout_s
                     self._proposed += [HeldBatch(until, 0, entry[3]) for entry in message.entries]
@@ -383,14 +383,12 @@ class Driver:
         config = self._config
         if index < self._log.snapshot.index and self._received.is_decided():
             self._over = True
-            self._restart(f"apply began before the snapshot of entry {self._log.snapshot.index} was in its place")
+            self._restart(f"apply started before the snapshot at index {self._log.snapshot.index} was installed")
             return
         check_applied(self._log, config, index, term)
         if config.force_new_cluster:
             dropped = force_new_cluster(self._log, self._id, state, index)
-            self._logger.warn(
-                "forced a new cluster of this member alone", dropped=[f"{member:x}" for member in dropped]
-            )
+            self._logger.warn("forced a new single-member cluster", dropped=[f"{member:x}" for member in dropped])
         conf_state = self._members.start(index, state)
         hard_state = starting_state(self._log, index)
         core = core_config(config, self._id, index)
@@ -583,7 +581,7 @@ class Driver:
         """The log begins behind the snapshot from now on, and so must everything else."""
         self._received.decide(snapshot.index)
         self._over = True
-        self._restart(f"installs the snapshot of entry {snapshot.index}")
+        self._restart(f"installing the snapshot at index {snapshot.index}")
 
     # for the others
 

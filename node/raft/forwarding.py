@@ -69,7 +69,7 @@ class Forwarder:
         elif kind == EXECUTED and len(body) == _INDEX.size:
             self._on_executed(sender, *_INDEX.unpack(body))
         else:
-            self._logger.warn("dropped what a member sent", sender=f"{sender:x}", kind=kind.hex())
+            self._logger.warn("dropped an invalid message from a peer", sender=f"{sender:x}", kind=kind.hex())
 
     def reads(self, node: RawNode | None, payload: bytes) -> None:
         """Of this member's fronts. Without a leader they are dropped: a front repeats them when it hears of one."""
@@ -118,7 +118,7 @@ class Forwarder:
         if self._links.outlet(process, Kind.REPLIES).open():
             self._links.send(process, Kind.REPLIES, replies)
         else:
-            self._logger.warn("dropped replies that a process does not take", to=process, size_bytes=len(replies))
+            self._logger.warn("dropped replies to an unresponsive process", to=process, size_bytes=len(replies))
 
     def _deliver(self, payload: bytes) -> None:
         member, incarnation, front = FORWARD.unpack_from(payload)

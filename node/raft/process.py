@@ -72,7 +72,7 @@ class LogThreads:
         def done(future: Future[None]) -> None:
             error = future.exception()
             if error is not None:
-                self._logger.warn("housekeeping of the log failed", error=str(error))
+                self._logger.warn("WAL housekeeping failed", error=str(error))
 
         self._housekeeping.submit(work).add_done_callback(done)
 

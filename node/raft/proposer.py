@@ -138,7 +138,7 @@ class Proposer:
         try:
             self._writer.write_alone(entries, begin_sync=is_ahead)
         except LogFull as error:
-            self._logger.error("refused proposals: there is no room for the log", error=str(error))
+            self._logger.error("rejected proposals: no disk space for the WAL", error=str(error))
             self._refuse(proposed, errors.NO_SPACE)
             return
         delivery = self._delivery

@@ -283,7 +283,7 @@ class Reconfiguration:
                 try:
                     node.step(message)
                 except ProposalDropped as error:
-                    self._logger.debug("dropped a change of members", error=repr(error))
+                    self._logger.debug("dropped a membership change", error=repr(error))
         if not queue:
             self._leadership.allow_grant(node)
 

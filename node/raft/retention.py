@@ -94,7 +94,7 @@ class Retention:
         try:
             self._writer.write_snapshot(flushed, term, state)
         except LogFull as error:
-            self._logger.warn("cannot compact Raft logs: there is no room for the log", error=str(error))
+            self._logger.warn("cannot compact Raft logs: no disk space for the WAL", error=str(error))
             return False
         self._logger.info("saved snapshot to disk", snapshot_index=flushed)
         return True
@@ -117,7 +117,7 @@ class Retention:
         """Apply made one, or could not."""
         snapshot = self._outgoing.on_checkpoint(payload, self._now())
         if snapshot is None:
-            self._logger.warn("failed to make a snapshot for a member that lags behind", error=self._outgoing.failure)
+            self._logger.warn("failed to create a snapshot for a lagging follower", error=self._outgoing.failure)
 
     def send(self, message: Message) -> None:
         """The core's SNAP leaves, and the checkpoint with it."""

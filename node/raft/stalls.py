@@ -50,7 +50,7 @@ class StallDetector:
         """A heartbeat interval has passed, and this member leads."""
         delivery = self._delivery
         if self._writer.stalled and node.commit > self._log.last_index:
-            why = "there is no room for the log"
+            why = "no disk space for the WAL"
             to = self._members.successor(node)
         elif self._sync_hangs(node):
             why = "WAL sync is stalled"
@@ -62,7 +62,7 @@ class StallDetector:
             return
         if to is not None and node.lead_transferee == NOBODY:
             delivery.be_patient()
-            self._logger.warn(f"{why}; handing leadership on", to=f"{to:x}", applied=delivery.executed)
+            self._logger.warn(f"{why}; transferring leadership", to=f"{to:x}", applied=delivery.executed)
             node.transfer_leader(to)
 
     def on_executed(self, member: int, index: int) -> None:

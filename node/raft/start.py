@@ -69,7 +69,7 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
         if not confirm_wal(child, replay):
             raise Stopped
 
-    with child.lifeline.long_operation("opening the log"), ExitStack() as on_error:
+    with child.lifeline.long_operation("opening the WAL"), ExitStack() as on_error:
         on_error.callback(directory.close)
         if holds_log(directory):
             log = _reopen(directory, fsync, confirm, child.lifeline, logger)
@@ -81,7 +81,7 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
         keep_names(directory.path)
         keep_names(Path(config.db_path).parent)
     if log.torn is not None:
-        logger.warn("cut a torn write from the log's end", file=log.torn.file, offset=log.torn.offset)
+        logger.warn("truncated a torn write at the end of the WAL", file=log.torn.file, offset=log.torn.offset)
     found(log, child.founding)
     return log
 
@@ -93,7 +93,7 @@ def _reopen(
         try:
             return WriteAheadLog.open(directory, fsync=fsync, before_write=confirm)
         except LogFull as error:
-            logger.error("cannot open the log, trying again", error=str(error))
+            logger.error("cannot open the WAL, trying again", error=str(error))
         select.select([lifeline], [], [], RETRY_S)
         if lifeline.stop_requested():
             raise Stopped
@@ -131,9 +131,7 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
                     membership.execute(ask.op, change)
     own = membership.get(member_id)
     if own is None:
-        raise LogMismatch(
-            f"member {member_id:x} was removed from its cluster: it cannot begin a new one with this data"
-        )
+        raise LogMismatch(f"member {member_id:x} was removed from its cluster: its data cannot bootstrap a new cluster")
     wanted = [(Op.MEMBER_PROMOTE, member_id)] if own.isLearner else []
     others = [member.ID for member in membership.members() if member.ID != member_id]
     wanted += [(Op.MEMBER_REMOVE, other) for other in others]

@@ -114,7 +114,7 @@ class LogWriter:
         try:
             self._log.reserve(size_bytes)
         except LogFull as error:
-            self._logger.error("there is no room for the log", error=str(error))
+            self._logger.error("no disk space for the WAL", error=str(error))
             return False
         return True
 
@@ -185,7 +185,7 @@ class LogWriter:
             if index > commit:
                 self.written_bytes += log.append((), HardState(term, vote, index))
         except LogFull as error:
-            self._logger.error("there is no room for the log, trying again", error=str(error))
+            self._logger.error("no disk space for the WAL, trying again", error=str(error))
             return False
         began = time.perf_counter()
         log.sync()
@@ -234,7 +234,7 @@ class LogWriter:
                 self._unsynced = True
                 self.write_s.observe(time.perf_counter() - began)
         except LogFull as error:
-            self._logger.error("there is no room for the log, trying again", error=str(error))
+            self._logger.error("no disk space for the WAL, trying again", error=str(error))
             return False
         self._look_at_segments()
         if not self._unsynced and not self.syncing:

@@ -49,13 +49,13 @@ def identify(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdent
     """
     has_log = datadir.holds_log(config.wal_path)
     if config.force_new_cluster and not has_log:
-        log.warn("--force-new-cluster drops members of a cluster that is there, and here is no data yet")
+        log.warn("--force-new-cluster requires existing data, but this member has none")
     identity = read_identity(config.data_dir)
     if identity is None:
         if has_log or datadir.holds_database(config.db_path):
             raise DataDirError(
-                f"data directory {config.data_dir} holds no identity, but there is data ({config.wal_path}, "
-                f"{config.db_path}): it is another program's or another member's, or a part of it is missing"
+                f"data directory {config.data_dir} has no identity file but contains data ({config.wal_path}, "
+                f"{config.db_path}): it belongs to another program or member, or is incomplete"
             )
         identity = _first_identity(config, outside, log)
         if identity.founder:
@@ -92,7 +92,7 @@ def _first_identity(config: Config, outside: RemoteLookups, log: Logger) -> Memb
     own = remote.member(identity.member_id)
     if own is not None and own.client_urls:
         log.warn(
-            "this member has run before and has no data now; such a member should be removed and added anew",
+            "this member has run before but has lost its data; remove it from the cluster and add it again",
             member_id=f"{identity.member_id:x}",
         )
     return identity

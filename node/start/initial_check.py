@@ -62,10 +62,10 @@ def main(child: ChildContext) -> None:
         "starting initial corruption check", local_member_id=member, timeout=format_duration(round(timeout_s * 1e9))
     )
     if places.decided(child.config.snap_path, places.Files()) is not None:
-        log.info("a snapshot of the leader's takes the place of this member's data, which is not checked")
+        log.info("skipped initial corruption check; a snapshot from the leader replaces the data")
         child.lifeline.finished("")
         return
-    with child.lifeline.long_operation("comparing the data with other members'"):
+    with child.lifeline.long_operation("comparing hashes with peers"):
         own, peers = read(child.config.db_path)
 
         def ask(url: str, revision: int) -> PeerHash | str:

@@ -53,7 +53,7 @@ async def join(
     own_key = f"{prefix}/{member_id:x}"
     _first(await _members(service, prefix, log), size, own_key)
     await service.put(own_key, own)
-    log.info("registered at the discovery service", member_key=own_key, member_info=own)
+    log.info("registered with the discovery service", member_key=own_key, member_info=own)
     known = 0
     while True:
         first = _first(await _members(service, prefix, log), size, own_key)
@@ -100,6 +100,6 @@ def _cluster(members: list[Registered]) -> dict[str, tuple[Url, ...]]:
             raise StartFailed(f"discovery: invalid peer URL in {one.key}: {error}") from None
         for name, urls in listed.items():
             if name in cluster:
-                raise StartFailed(f"discovery: two members are called {quote(name)}; give each a --name of its own")
+                raise StartFailed(f"discovery: two members are named {quote(name)}; give each a unique --name")
             cluster[name] = urls
     return cluster

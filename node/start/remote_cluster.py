@@ -70,9 +70,9 @@ def read_members(body: bytes) -> tuple[RemoteMember, ...]:
             for member in orjson.loads(body)
         ]
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"not a list of members: {error!r}") from None
+        raise ValueError(f"invalid member list: {error!r}") from None
     if not members:
-        raise ValueError("the list of members is empty")
+        raise ValueError("the member list is empty")
     return tuple(sorted(members))
 
 
@@ -83,25 +83,25 @@ def incompatibility(make: str | None, versions: bytes, required: str = "") -> st
     Raises ValueError for a page that is none.
     """
     if make is None:
-        return "its members are not kvorum's"
+        return "its members do not run kvorum"
     if missing := set(required.split()) - THIS_RELEASE.capabilities:
         return f"it requires capabilities that release {THIS_RELEASE.version} lacks: {', '.join(sorted(missing))}"
     try:
         text = orjson.loads(versions)["etcdcluster"]
         theirs = tuple(map(int, text.split(".")[:2])) if text != "not_decided" else (0, 0)
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"not a page of versions: {error!r}") from None
+        raise ValueError(f"invalid /version response: {error!r}") from None
     ours = tuple(map(int, API_VERSION.split(".")[:2]))
     return f"it is at version {text}, this member at {API_VERSION}" if theirs > ours else ""
 
 
 def _id(value: object) -> int:
     if not isinstance(value, int) or not 0 < value < 1 << 64:
-        raise ValueError(f"not an id: {value!r}")
+        raise ValueError(f"not an ID: {value!r}")
     return value
 
 
 def _text(value: object) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"not a text: {value!r}")
+        raise ValueError(f"not a string: {value!r}")
     return value

@@ -136,7 +136,7 @@ class _Connection(http.client.HTTPConnection):
         if self._is_cut:  # what was read may only be a part
             raise TimeoutError("timed out")
         if len(body) > ANSWER_MAX_BYTES:
-            raise ValueError(f"an answer of more than {ANSWER_MAX_BYTES} bytes")
+            raise ValueError(f"the response exceeds {ANSWER_MAX_BYTES} bytes")
         return response, body
 
     def cut(self) -> None:

@@ -167,7 +167,7 @@ def test_a_log_without_room_for_a_segment_refuses(tmp_path: Path) -> None:
             server.kill()
             disk.release()
             server.launch()
-            wait_until(lambda: server.logged("there is no room for the log") > 1, "two attempts to serve")
+            wait_until(lambda: server.logged("no disk space for the WAL") > 1, "two attempts to serve")
             disk.resize(300 * MIB)
             wait_until(server.is_ready, "the member to serve")
         with Api(server.address) as api:
@@ -219,7 +219,7 @@ def test_a_start_on_a_full_disk_waits_for_room(roomy: tuple[SmallDisk, ServerOnD
         assert not server.is_ready()
         disk.release()
         wait_until(server.is_ready, "the member to serve")
-        assert server.logged("a process of the member failed") == 0
+        assert server.logged("a member process failed") == 0
     with Api(server.address) as api:
         assert len(keys(api, b"a")) == 20
         wait_until(lambda: disarm(api) and not is_refused(api), "writes to be accepted")

@@ -19,7 +19,7 @@ from loadtest.harness.processes import alive, children, tree
 ROOT = Path(__file__).parents[2]
 ROLES = ("apply", "raft", "watch", "front")
 TIMEOUT_S = 20.0
-READY = "all processes of the member are ready"
+READY = "all member processes are ready"
 
 
 class Member:

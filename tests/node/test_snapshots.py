@@ -21,7 +21,7 @@ FLAGS = {"snapshot-count": "5", "snapshot-catchup-entries": "5", "max-wals": "1"
 
 RECEIVING = "receiving a snapshot"
 RECEIVED = "received a snapshot"
-RESTARTED = "all processes are started again"
+RESTARTED = "restarting all member processes"
 INSTALLED = "installed a snapshot from the leader"
 
 

@@ -130,7 +130,7 @@ def test_a_data_directory_of_another_program(tmp_path: Path) -> None:
     flags = [PEERS, "--listen-client-urls=unix://k.sock", "--advertise-client-urls=http://a:1"]
     done = kvorum(*flags, directory=tmp_path)
     assert done.returncode == 1
-    assert "holds no identity, but there is data" in last_line(done)[2]
+    assert "has no identity file but contains data" in last_line(done)[2]
 
 
 def test_a_log_that_cannot_be_opened(tmp_path: Path) -> None:

@@ -225,6 +225,6 @@ class LogThreads:
             try:
                 work()
             except (OSError, LogError) as error:  # the next append meets it again
-                self._say(f"housekeeping of the log failed: {error}")
+                self._say(f"WAL housekeeping failed: {error}")
 
         self._scheduler.after(self._disk.sync_takes_s(), lambda: self._worker.post(guarded))

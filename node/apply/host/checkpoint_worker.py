@@ -53,7 +53,9 @@ class CheckpointWorker:
         if status == _EXIT_DAMAGED:
             raise ReadFailed(answer.decode("utf-8", "replace"))
         if status != 0:
-            raise CheckpointError(answer.decode("utf-8", "replace") or f"the process that read it ended with {status}")
+            raise CheckpointError(
+                answer.decode("utf-8", "replace") or f"the checkpoint worker exited with status {status}"
+            )
         return answer
 
     def kill(self) -> None:

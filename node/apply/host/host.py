@@ -123,7 +123,7 @@ class ProcessHost:
         index = store.cursor.index
         if installed is not None and index != installed:
             store.close()
-            raise CannotOpen(f"{self._db_path}: the snapshot of entry {installed} holds entry {index} instead")
+            raise CannotOpen(f"{self._db_path}: the snapshot for index {installed} is at index {index}")
         return store
 
     def _open(self, lessor: Lessor, identity: HeaderFields) -> Store:

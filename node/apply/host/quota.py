@@ -32,7 +32,7 @@ def shortage(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushe
     `unflushed_bytes` are in memory and will be written to the disk; a quota of None is no limit.
     """
     if quota_bytes is not None and size_bytes >= quota_bytes:
-        return f"the database has {size_bytes} bytes, and its quota is {quota_bytes}"
+        return f"the database size is {size_bytes} bytes, and its quota is {quota_bytes}"
     if free_bytes < unflushed_bytes + RESERVE_BYTES:
         return f"the disk has {free_bytes} bytes left"
     return None

@@ -176,8 +176,8 @@ class Database:
         self.format = int.from_bytes((row or b"")[_CURSOR.size :], "big") or 1
         if self.format > FORMAT:
             raise NewerFormat(
-                f"it has format {self.format} of the store, and this release reads {FORMAT} at most: "
-                "start the release that it was used with last, or restore a backup"
+                f"the store has format {self.format}, but this release supports only up to {FORMAT}: "
+                "start the release that last used it, or restore a backup"
             )
         if row is None:
             return Position(Cursor(), 1, 0)

@@ -144,7 +144,7 @@ class Backups:
         checkpoint = f"{self._snap_path}/{OUTGOING}{NAME}{self._runs}"
         try:
             if is_behind:
-                raise CheckpointError("the last changes wait for room on the disk")
+                raise CheckpointError("no disk space to commit the latest writes")
             self._check_capacity()
             make_checkpoint(self._database, checkpoint, self._free_bytes())
             self._writing = self._write(checkpoint, path)
@@ -157,11 +157,11 @@ class Backups:
             # The checkpoint is about to be removed; its files are links to those of the store.
             error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
             self._on_damage(error)
-            self._failure = f"cannot make a snapshot: {describe(error)}"
+            self._failure = f"cannot create a snapshot: {describe(error)}"
         except Exception as error:  # the database names the reason in its text alone
-            self._failure = f"cannot make a snapshot: {error}"
+            self._failure = f"cannot create a snapshot: {error}"
             if not self._closed:
-                self._logger.error("cannot make a snapshot for a client", error=str(error))
+                self._logger.error("cannot create a snapshot for a client", error=str(error))
         else:
             self._took(self._now() - began)
         self._writing = None
@@ -170,7 +170,7 @@ class Backups:
             with suppress(FileNotFoundError):
                 self._files.remove_file(path)
         except OSError as error:
-            self._logger.warn("cannot remove the files of a snapshot", path=path, error=str(error))
+            self._logger.warn("cannot remove snapshot files", path=path, error=str(error))
 
     def _check_capacity(self) -> None:
         """A file that fills the disk would stop all writes."""

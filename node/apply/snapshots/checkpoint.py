@@ -132,7 +132,7 @@ class Checkpoints:
             make_checkpoint(self._database, path, self._free_bytes())
             contents = self._read(path)
         except Exception as error:  # the database names the reason in its text alone
-            self._logger.error("cannot make a snapshot for a follower", error=str(error))
+            self._logger.error("cannot create a snapshot for a follower", error=str(error))
             self._answer = self._failure(str(error))
             self._remove(path)
             if isinstance(error, ReadFailed):
@@ -151,4 +151,4 @@ class Checkpoints:
         try:
             Files().remove(path)
         except OSError as error:
-            self._logger.warn("cannot remove a snapshot that failed", path=path, error=str(error))
+            self._logger.warn("cannot remove a failed snapshot", path=path, error=str(error))

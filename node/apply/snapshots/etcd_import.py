@@ -81,7 +81,7 @@ class EtcdImport:
         if bump_revision:
             self._revision += bump_revision
             if self._revision >= _REVISION_END:
-                raise ValueError(f"there is no revision {self._revision}")
+                raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
             database.write_in_subprocess(self._skipped(mark(scheduled, 0)))
         pending = database.pending
@@ -107,20 +107,20 @@ class EtcdImport:
         """What the store keeps of a version: itself, its place among those of its key, and the key as it is now."""
         revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
         if len(revision_mark) < MARK_BYTES or revision_mark[8:9] != b"_" or tombstone not in (b"", TOMBSTONE):
-            raise Damaged(f"bucket b'key' has the row {row!r}")
+            raise Damaged(f"bucket b'key' has the invalid row {row!r}")
         revision = int.from_bytes(row[:8], "big")
         if revision >= _REVISION_END:
-            raise Damaged(f"there is no revision {revision}")
+            raise Damaged(f"invalid revision {revision}")
         self._revision = max(self._revision, revision)
         if not kv and not tombstone:
             return self._skipped(row)
         try:
             parsed = KeyValue.FromString(kv)
         except DecodeError as error:
-            raise Damaged(f"row {row!r} is no KeyValue: {error}") from None
+            raise Damaged(f"row {row!r} is not a KeyValue: {error}") from None
         key = parsed.key
         if not key or len(kv) < 2 or key_of(kv) != key:
-            raise Damaged(f"row {row!r} has no key, or not at its beginning")
+            raise Damaged(f"row {row!r} does not start with a key field")
         version = versions_of(key) + revision_mark
         self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
         self._attached.pop(key, None)
@@ -149,7 +149,7 @@ class EtcdImport:
             except DecodeError as error:
                 raise Damaged(f"lease {row.hex()} cannot be read: {error}") from None
             if not lease.ID or lease.TTL <= 0 or row != lease.ID.to_bytes(8, "big", signed=True):
-                raise Damaged(f"lease {row.hex()} has the id {lease.ID:x} and {lease.TTL} s")
+                raise Damaged(f"lease {row.hex()} is invalid: ID {lease.ID:x}, TTL {lease.TTL} s")
             leases[lease.ID] = lease
         return leases
 

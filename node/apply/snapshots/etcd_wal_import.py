@@ -121,7 +121,7 @@ class EtcdWalImport:
         """What comes next was executed by this release."""
         found = _VERSION.match(version)
         if found is None:
-            raise Damaged(f"{version!r} is no version of a cluster")
+            raise Damaged(f"{version!r} is not a valid cluster version")
         self._guard.is_lax = self._users.takes_any_range = (int(found[1]), int(found[2])) < _STRICT_SINCE
 
     def _execute(self, parts: list[bytes]) -> None:
@@ -177,4 +177,4 @@ def _check_old(entry: LogEntry) -> None:
             return
     except DecodeError:
         pass
-    raise Damaged(f"entry {entry.index} of the log asks for something that this release does not know")
+    raise Damaged(f"WAL entry {entry.index} contains a request that this release does not support")

@@ -54,7 +54,7 @@ def execute(machine: StateMachine, entries: bytes) -> None:
         while not machine.step():
             pass
     except BrokenInvariant as error:
-        raise Damaged(f"the log cannot be executed: {error}") from error
+        raise Damaged(f"cannot replay the WAL: {error}") from error
     machine.store.commit(machine.cursor)
     machine.store.take_events()
 

@@ -100,14 +100,14 @@ def load_keys(settings: AuthTokens) -> JwtKeys:
     if signing is None and checking is None:
         raise StartFailed("auth: missing key data")
     if not isinstance(signing, private_kind | None) or not isinstance(checking, public_kind | None):
-        raise StartFailed(f"auth: the keys of --auth-token are none for {method}")
+        raise StartFailed(f"auth: the keys of --auth-token are not valid for {method}")
     if signing is not None:
         if checking is not None and checking != signing.public_key():
             raise StartFailed("auth: public and private keys don't match")
         checking = signing.public_key()
     bits = _CURVE_BITS.get(method)
     if bits is not None and checking.curve.key_size != bits:
-        raise StartFailed(f"auth: the keys of --auth-token are none for {method}")
+        raise StartFailed(f"auth: the keys of --auth-token are not valid for {method}")
     return JwtKeys(signing, checking)
 
 
@@ -153,9 +153,9 @@ class JwtTokens:
             name, revision = claims["username"], claims["revision"]
             left_s = claims.get("exp", math.inf) - self._unix_s()
             if type(name) is not str or type(revision) not in (int, float) or not 0 <= revision < 1 << 64:
-                raise ValueError("of another type")
+                raise ValueError("invalid claim type")
             if len(name.encode()) > MAX_NAME_BYTES:
-                raise ValueError("the name of nobody")
+                raise ValueError("invalid user name")
             who = pack_user(name, int(revision), AuthMethod.CLAIM)
         except Exception:  # anybody may have written it, and the library raises more than errors of its own
             done(errors.INVALID_AUTH_TOKEN)

@@ -36,7 +36,7 @@ TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes
 MAX_WAITING: Final = 2000
 """Callers that wait for their answer; a further one is refused at once."""
 
-GONE: Final = Status(Code.UNAVAILABLE, "the process that compares passwords has ended")
+GONE: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
 
 HEAD: Final = struct.Struct("<QB")
 """Before each packet's text: the job's number, and how long the hash is that the password follows."""

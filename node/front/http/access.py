@@ -10,9 +10,9 @@ from kvorum.wire.exchange import NO_SNIFF, TEXT, Exchange, Fields, Request, fiel
 ANY: Final = "*"
 
 REBINDING_TEXT: Final = """\
-This host name is not one of those that the server answers to.
+The server does not accept this Host header.
 
-Ask for a name listed in --host-whitelist (such as --host-whitelist {host!r}), or connect over TLS.
+Use a host name listed in --host-whitelist (such as --host-whitelist {host!r}), or connect over TLS.
 The check protects browsers on this network against DNS rebinding: CVE-2018-5702.
 """
 

@@ -89,7 +89,7 @@ class LocalMemberView:
         def on_states(states: States) -> None:
             damage, error = storage_errors(*states.values())
             if Process.RAFT not in states:
-                error = error or "the raft process does not respond; a WAL sync may hang"
+                error = error or "the raft process does not respond; a WAL sync may be stalled"
             done(damage, error)
 
         self._states.ask({Process.RAFT, Process.APPLY}, on_states)

@@ -145,7 +145,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
         if request.password:
             hashed(request, Op.USER_CHANGE_PASSWORD, sink, token, caller)
         elif (cost := _cost_of(request.hashedPassword)) > passwords.max_cost:
-            text = f"auth: hashedPassword has cost {cost}, and {passwords.max_cost} is the most that logins may take"
+            text = f"auth: hashedPassword has cost {cost}, above the maximum of {passwords.max_cost}"
             sink.fail(token, errors.Code.INVALID_ARGUMENT, text)
         else:  # a hash may come ready-made, or none at all (A52, A53)
             propose(Op.USER_CHANGE_PASSWORD, sink, token, caller, message)

@@ -76,7 +76,7 @@ class _Complaints(logging.Handler):
         now_s = time.monotonic()
         if now_s - self._said_s >= LOG_AGAIN_S:
             self._said_s = now_s
-            self._log.warn("traces cannot be sent", error=record.getMessage())
+            self._log.warn("cannot export traces", error=record.getMessage())
 
 
 class Traces:

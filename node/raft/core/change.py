@@ -93,10 +93,10 @@ def decode_change(data: bytes) -> ConfChange:
     if not data:
         return ConfChange()
     if len(data) < _CHANGE_HEAD.size:
-        raise ValueError(f"a membership change of {len(data)} bytes")
+        raise ValueError(f"invalid membership change of {len(data)} bytes")
     version, transition, count = _CHANGE_HEAD.unpack_from(data)
     if version != FORMAT_VERSION:
-        raise ValueError(f"a membership change in format {version}, this program reads {FORMAT_VERSION}")
+        raise ValueError(f"a membership change in format {version}, this release supports {FORMAT_VERSION}")
     end = _CHANGE_HEAD.size + count * _SINGLE.size
     if len(data) < end:
         raise ValueError(f"{count} membership changes in {len(data)} bytes")
@@ -116,12 +116,12 @@ def encode_conf_state(state: ConfState) -> bytes:
 def decode_conf_state(data: bytes) -> ConfState:
     """The reverse of `encode_conf_state`; ValueError when the data is not a configuration."""
     if len(data) < _STATE_HEAD.size:
-        raise ValueError(f"a configuration of {len(data)} bytes")
+        raise ValueError(f"invalid configuration of {len(data)} bytes")
     version, auto_leave, *counts = _STATE_HEAD.unpack_from(data)
     if version != FORMAT_VERSION:
-        raise ValueError(f"a configuration in format {version}, this program reads {FORMAT_VERSION}")
+        raise ValueError(f"a configuration in format {version}, this release supports {FORMAT_VERSION}")
     if len(data) != _STATE_HEAD.size + 8 * sum(counts):
-        raise ValueError(f"a configuration of {sum(counts)} members in {len(data)} bytes")
+        raise ValueError(f"invalid configuration of {sum(counts)} members in {len(data)} bytes")
     ids = struct.unpack_from(f"<{sum(counts)}Q", data, _STATE_HEAD.size)
     sets: list[tuple[int, ...]] = []
     begin = 0

@@ -66,7 +66,7 @@ def _append(raft: Raft, message: Message) -> None:
         return
     entries = list(message.entries)
     if entries and (entries[0][1] != message.index + 1 or entries[-1][1] != message.index + len(entries)):
-        raft.error(f"{raft.id:x} invalid format of MsgApp from {message.sender:x}, a gap behind index {message.index}")
+        raft.error(f"{raft.id:x} invalid format of MsgApp from {message.sender:x}, a gap after index {message.index}")
         return
     last = log.maybe_append(message.log_term, message.index, entries, message.commit)
     if last is not None:

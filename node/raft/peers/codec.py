@@ -92,12 +92,12 @@ def decode(data: bytes) -> list[Message]:
     messages: list[Message] = []
     end = len(data)
     if not end:
-        raise ValueError("a batch without messages")
+        raise ValueError("empty message batch")
     at = 0
     while at < end:
         body = at + MESSAGE_BYTES
         if body > end:
-            raise ValueError("a message is cut off")
+            raise ValueError("truncated message")
         (
             type_,
             flags,
@@ -113,14 +113,14 @@ def decode(data: bytes) -> list[Message]:
             reject_hint,
         ) = _MESSAGE.unpack_from(data, at)
         if type_ >= len(_TYPES):
-            raise ValueError(f"a message of type {type_}")
+            raise ValueError(f"invalid message type {type_}")
         if flags > (_REJECT | _WITH_SNAPSHOT):
-            raise ValueError(f"a message with flags {flags:#x}")
+            raise ValueError(f"invalid message flags {flags:#x}")
         if (term | log_term | index | commit | reject_hint) >= _PLAUSIBLE:
-            raise ValueError("a message with an impossible term or index")
+            raise ValueError("invalid message term or index")
         at = body + context_bytes
         if at > end:
-            raise ValueError("a context is cut off")
+            raise ValueError("truncated context")
         context = data[body:at]
         snapshot = None
         if flags & _WITH_SNAPSHOT:
@@ -131,7 +131,7 @@ def decode(data: bytes) -> list[Message]:
             if type_ == MessageType.APP and (
                 entries[0][1] != index + 1 or (entry_count > 1 and not _ascending(entries))
             ):
-                raise ValueError(f"entries that do not follow entry {index}")
+                raise ValueError(f"entries do not follow entry {index}")
         messages.append(
             Message(
                 _TYPES[type_],
@@ -155,7 +155,7 @@ def decode(data: bytes) -> list[Message]:
 def _decode_entries(data: bytes, at: int, count: int) -> tuple[list[Entry], int]:
     body = at + count * ENTRY_BYTES
     if body > len(data):
-        raise ValueError("entries are cut off")
+        raise ValueError("truncated entries")
     entries: list[Entry] = []
     append = entries.append
     start = body
@@ -164,9 +164,9 @@ def _decode_entries(data: bytes, at: int, count: int) -> tuple[list[Entry], int]
         append((term, index, type_, data[start:stop]))
         start = stop
         if type_ > _TOP_ENTRY_TYPE or term >= _PLAUSIBLE or index >= _PLAUSIBLE:
-            raise ValueError(f"an entry of type {type_}, term {term} and index {index}")
+            raise ValueError(f"invalid entry of type {type_}, term {term} and index {index}")
     if start > len(data):
-        raise ValueError("entries are cut off")
+        raise ValueError("truncated entries")
     return entries, start
 
 
@@ -194,15 +194,15 @@ def _encode_snapshot(snapshot: Snapshot, parts: list[bytes]) -> None:
 def _decode_snapshot(data: bytes, at: int) -> tuple[Snapshot, int]:
     body = at + _SNAPSHOT.size
     if body > len(data):
-        raise ValueError("a snapshot is cut off")
+        raise ValueError("truncated snapshot")
     index, term, data_bytes, *sizes, auto_leave = _SNAPSHOT.unpack_from(data, at)
     if auto_leave > 1 or index >= _PLAUSIBLE or term >= _PLAUSIBLE:
-        raise ValueError("a snapshot with an impossible term or index")
+        raise ValueError("invalid snapshot term or index")
     count = sum(sizes)
     start = body + 8 * count
     end = start + data_bytes
     if end > len(data):
-        raise ValueError("a snapshot is cut off")
+        raise ValueError("truncated snapshot")
     ids = struct.unpack_from(f"<{count}Q", data, body)
     groups: list[tuple[int, ...]] = []
     first = 0

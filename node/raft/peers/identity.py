@@ -61,13 +61,13 @@ class PeerIdentity:
         version = _text(metadata, VERSION)
         cluster, sender, to = _id(metadata, CLUSTER), _id(metadata, FROM), _id(metadata, TO)
         if version.partition(".")[0] != self.version.partition(".")[0]:
-            text = f"member {self.member_id:x} speaks API version {self.version}, not {_shown(version)}"
+            text = f"member {self.member_id:x} uses API version {self.version}, not {_shown(version)}"
         elif cluster != self.cluster_id:
-            text = f"member {self.member_id:x} is of cluster {self.cluster_id:x}, not of cluster {cluster:x}"
+            text = f"member {self.member_id:x} belongs to cluster {self.cluster_id:x}, not cluster {cluster:x}"
         elif to != self.member_id:
-            text = f"here is member {self.member_id:x}, not member {to:x}"
+            text = f"this is member {self.member_id:x}, not member {to:x}"
         elif sender == self.member_id:
-            text = f"here is member {self.member_id:x} itself"
+            text = f"member {self.member_id:x} connected to itself"
         elif sender in removed:
             text = REMOVED
         else:
@@ -97,14 +97,14 @@ def urls_of(metadata: Metadata) -> tuple[str, ...]:
 def _text(metadata: Metadata, name: str) -> str:
     values = metadata.get(name, ())
     if len(values) != 1 or not isinstance(values[0], str):
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"a stream between members must have one {name}")
+        raise StreamRefused(Code.INVALID_ARGUMENT, f"a peer stream must have exactly one {name}")
     return values[0]
 
 
 def _id(metadata: Metadata, name: str) -> int:
     text = _text(metadata, name)
     if _HEXADECIMAL.fullmatch(text) is None or not int(text, 16):
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"{name} must be an id in hexadecimal")
+        raise StreamRefused(Code.INVALID_ARGUMENT, f"{name} must be a hexadecimal ID")
     return int(text, 16)
 
 

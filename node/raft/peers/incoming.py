@@ -113,7 +113,7 @@ class Incoming:
     def end_all(self) -> None:
         """This member stops."""
         for receiver in list(self._streams.values()):
-            receiver.end(Code.UNAVAILABLE, "the member stops")
+            receiver.end(Code.UNAVAILABLE, "the member is shutting down")
 
     def expel(self, removed: Collection[int]) -> None:
         """End the streams of members that were removed, and tell them."""
@@ -140,7 +140,7 @@ class Incoming:
                     raise StreamRefused(Code.RESOURCE_EXHAUSTED, "too many unknown members")
         except StreamRefused as refused:
             peer = stream.connection.peer
-            receivers.say(Level.WARN, 0, "refused a stream of another member", address=peer, error=refused.text)
+            receivers.say(Level.WARN, 0, "rejected a peer stream", address=peer, error=refused.text)
             stream.end(refused.code, refused.text)
             return None
         before = self._streams.get((sender, head.path))
@@ -193,7 +193,7 @@ class Receiver:
         self._counts.failures += 1
         receivers = self._incoming.receivers
         peer = self.stream.connection.peer
-        receivers.say(Level.WARN, self.sender, "a member sent what is no message", address=peer, error=text)
+        receivers.say(Level.WARN, self.sender, "received a malformed message from a peer", address=peer, error=text)
         return ProtocolViolation(ErrorCode.PROTOCOL_ERROR, text)
 
 
@@ -212,7 +212,7 @@ class MessagesReceiver(Receiver):
                 if (one.sender != sender and one.type not in _PASSED_ON) or one.to != me:
                     raise ValueError(f"a message from {one.sender:x} to {one.to:x} on a stream from {sender:x}")
                 if one.type is MessageType.SNAP:
-                    raise ValueError("a snapshot among messages")
+                    raise ValueError("unexpected snapshot on the message stream")
         except ValueError as error:
             raise self._garbage(str(error)) from None
         self._counts.bytes += len(message)

@@ -211,14 +211,14 @@ class Peer:
         """The other member takes one of the calls; it says nothing else."""
         self._unwelcome -= 1
         if message or self._unwelcome < 0:
-            self.on_lost(Code.INTERNAL, "the other member answers where nothing was asked")
+            self.on_lost(Code.INTERNAL, "unexpected response from the peer")
         elif not self._unwelcome:
             self._messages, self._entries, self._forwards = (call.stream for call in self._calls)
             self.state = PeerState.CONNECTED
             self.connected_since = time.monotonic()
             url = self.urls[self._position % len(self.urls)]
             self._around.changed(self.member)
-            self._around.say(Level.INFO, self.member, "connected to a member", url=url)
+            self._around.say(Level.INFO, self.member, "connected to a peer", url=url)
 
     def on_lost(self, code: int, text: str) -> None:
         """A call ended, so all is over: try again, elsewhere if it was no good here."""
@@ -231,11 +231,11 @@ class Peer:
             around.changed(self.member)
         refused = code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
         if refused:
-            around.say(Level.WARN, self.member, "a member refuses this one", url=url, error=text)
+            around.say(Level.WARN, self.member, "a peer rejected this member", url=url, error=text)
         elif since is not None:
-            around.say(Level.WARN, self.member, "lost the connection to a member", url=url, error=text)
+            around.say(Level.WARN, self.member, "lost the connection to a peer", url=url, error=text)
         else:
-            around.say(Level.WARN, self.member, "cannot connect to a member", url=url, error=text)
+            around.say(Level.WARN, self.member, "cannot connect to a peer", url=url, error=text)
         self.state = PeerState.WAITING
         if steady:
             self._tried = 0
@@ -345,7 +345,7 @@ class Peer:
 
     def _say_slow(self, stream: ClientStream) -> None:
         queued = stream.queued_bytes
-        self._around.say(Level.WARN, self.member, "a member does not take what it is sent", queued_bytes=queued)
+        self._around.say(Level.WARN, self.member, "a peer is not reading its messages", queued_bytes=queued)
 
     # what is measured
 
@@ -358,11 +358,11 @@ class Peer:
         now = time.monotonic()
         if self.state is PeerState.CONNECTING:
             if now - self._attempted_at >= ATTEMPT_TIMEOUT_S:
-                self.on_lost(Code.UNAVAILABLE, "no answer from whoever listens there")
+                self.on_lost(Code.UNAVAILABLE, "no response from the peer URL")
             return
         if self._probed_at is not None:
             if now - self._probed_at >= PROBE_TIMEOUT_S:
-                self.on_lost(Code.UNAVAILABLE, f"no answer for {now - self._probed_at:.1f} s")
+                self.on_lost(Code.UNAVAILABLE, f"no response for {now - self._probed_at:.1f} s")
             return
         self._probed_at = now
 

@@ -244,7 +244,7 @@ class PeerTransport:
 
     def told_removed(self, member: int) -> None:
         """See Surroundings."""
-        self._logger.warn("a member says that this one was removed from the cluster", remote_peer_id=f"{member:x}")
+        self._logger.warn("a peer reports that this member was removed from the cluster", remote_peer_id=f"{member:x}")
         if not self._told_removed and self._handlers is not None:
             self._told_removed = True
             self.loop.call_soon(self._handlers.on_removed)
@@ -356,7 +356,7 @@ class PeerTransport:
             self.say(
                 Level.WARN,
                 peer.member,
-                "the clocks of two members differ",
+                "clock drift detected between this member and a peer",
                 clock_drift=f"{ahead_s:.3f}s",
                 rtt=f"{round_trip_s:.6f}s",
             )

@@ -48,7 +48,7 @@ class ReceivedCounts:
                 self.totals()
         except (OSError, ValueError, KeyError, TypeError) as error:  # not readable, or cut by a loss of power
             self._before = {}
-            logger.warn("lost what was counted of snapshots", error=str(error))
+            logger.warn("cannot load snapshot metrics", error=str(error))
 
     def of(self, sender: int) -> SenderCounts | None:
         """A member's counts, if there is room for them."""
@@ -76,4 +76,4 @@ class ReceivedCounts:
         try:
             self._files.write(self._path, orjson.dumps(self.totals()))
         except OSError as error:
-            self._logger.warn("cannot give on what was counted of snapshots", error=str(error))
+            self._logger.warn("cannot save snapshot metrics", error=str(error))

@@ -74,10 +74,10 @@ RunAside = Callable[[Callable[[], None], Done], None]
 class ReceiveState(Enum):
     """What becomes of the snapshot that is here."""
 
-    ARRIVING = "chunks are awaited"
-    CLOSING = "all of it has come, not all of it is on disk"
-    WAITING = "it is whole, and the core has been told"
-    DECIDED = "the log has its record: the next generation begins with it"
+    ARRIVING = "receiving chunks"
+    CLOSING = "received, not yet synced"
+    WAITING = "complete and passed to the Raft core"
+    DECIDED = "recorded in the WAL; the next generation installs it"
 
 
 class _Reception:
@@ -167,11 +167,11 @@ class SnapshotReceiver:
             return
         term, commit = self._standing()
         if current.index <= commit:
-            self._fail(current, Code.OK, "it is not needed any more")
+            self._fail(current, Code.OK, "it is no longer needed")
         elif current.header.message.term < term:
             self._fail(current, Code.FAILED_PRECONDITION, _stale(current.header.message.term, term))
         elif not current.queued_bytes and self._now() - current.heard_at > ABSENCE_S:
-            self._fail(current, Code.DEADLINE_EXCEEDED, f"nothing came for {ABSENCE_S:g} s")
+            self._fail(current, Code.DEADLINE_EXCEEDED, f"no data received for {ABSENCE_S:g} s")
 
     def decide(self, index: int) -> None:
         """The record of the snapshot is synced in the log: the next generation will begin with it. Raises OSError.
@@ -189,7 +189,7 @@ class SnapshotReceiver:
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
-        self._logger.info("dropped a snapshot that is not needed any more", snapshot_index=index)
+        self._logger.info("dropped a snapshot that is no longer needed", snapshot_index=index)
         self._run_in_thread(lambda: places.refuse(self._snap_path, index, self._files), self._removed_files)
 
     def figures(self) -> MetricValues:
@@ -209,7 +209,7 @@ class SnapshotReceiver:
 
     def refuse_stream(self, stream: _Stream, refused: StreamRefused) -> None:
         """The stream is not taken."""
-        self._logger.warn("refused a snapshot", remote_peer_id=f"{stream.sender:x}", error=refused.text)
+        self._logger.warn("rejected a snapshot", remote_peer_id=f"{stream.sender:x}", error=refused.text)
         stream.end(refused.code, refused.text)
 
     def on_header(self, stream: _Stream, message: bytes) -> None:
@@ -251,14 +251,14 @@ class SnapshotReceiver:
         assert current is not None
         try:
             if not current.ready or current.state is not ReceiveState.ARRIVING:
-                raise Malformed("data where none was asked for")
+                raise Malformed("unexpected snapshot data")
             chunk = decode_chunk(message, current.place, current.header)
         except Malformed as error:
             self._fail(current, Code.INVALID_ARGUMENT, str(error))
             return
         if chunk is None:
-            text = f"the data of file {current.place.file} from {current.place.offset} on is damaged"
-            self._logger.warn("a part of a snapshot is damaged", error=text, remote_peer_id=f"{current.sender:x}")
+            text = f"the data of file {current.place.file} at offset {current.place.offset} is corrupt"
+            self._logger.warn("received a corrupt snapshot chunk", error=text, remote_peer_id=f"{current.sender:x}")
             self._part(current, Code.DATA_LOSS, text)  # what came before is good
             return
         size = len(chunk.data)
@@ -285,9 +285,9 @@ class SnapshotReceiver:
         """The sender has nothing more to say."""
         current = stream.reception
         if current is None:
-            stream.end(Code.INVALID_ARGUMENT, "a snapshot without a header")
+            stream.end(Code.INVALID_ARGUMENT, "missing snapshot header")
         elif current.state is ReceiveState.ARRIVING:
-            self._fail(current, Code.INVALID_ARGUMENT, "the snapshot ended before its end")
+            self._fail(current, Code.INVALID_ARGUMENT, "the snapshot stream closed early")
 
     def on_lost(self, stream: _Stream, reason: CancelReason) -> None:
         """The stream has broken; another may go on."""
@@ -296,7 +296,7 @@ class SnapshotReceiver:
             current.stream = None
             current.heard_at = self._now()
             self._logger.warn(
-                "the stream of a snapshot broke",
+                "snapshot stream failed",
                 snapshot_index=current.index,
                 remote_peer_id=f"{current.sender:x}",
                 error=reason.value,
@@ -325,7 +325,7 @@ class SnapshotReceiver:
             stream.end(Code.OK, "")
             return
         if current.stream is not None:
-            self._part(current, Code.ABORTED, "another stream goes on with the snapshot")
+            self._part(current, Code.ABORTED, "another stream resumed the snapshot")
         current.stream = stream
         current.heard_at = self._now()
         stream.reception = current
@@ -340,8 +340,8 @@ class SnapshotReceiver:
         assert snap.snapshot is not None
         newer = (snap.term, snap.snapshot.index) > (current.header.message.term, current.index)
         if current.state is not ReceiveState.ARRIVING or not (newer or snap.sender == current.sender):
-            raise StreamRefused(Code.RESOURCE_EXHAUSTED, f"the snapshot of entry {current.index} is being received")
-        self._fail(current, Code.ABORTED, "another snapshot has come")
+            raise StreamRefused(Code.RESOURCE_EXHAUSTED, f"the snapshot at index {current.index} is being received")
+        self._fail(current, Code.ABORTED, "superseded by another snapshot")
 
     def _welcome(self, current: _Reception) -> None:
         if current.place == current.header.end:  # of empty files only
@@ -407,7 +407,7 @@ class SnapshotReceiver:
 
     def _removed_files(self, error: BaseException | None) -> None:
         if isinstance(error, OSError):
-            self._logger.warn("cannot remove a snapshot; the next start will", error=str(error))
+            self._logger.warn("cannot remove a snapshot; it will be removed at the next start", error=str(error))
         elif error is not None:
             raise error
 
@@ -419,7 +419,7 @@ class SnapshotReceiver:
 
 
 def _stale(term: int, current: int) -> str:
-    return f"the snapshot is of term {term}, here is term {current}"
+    return f"the snapshot has term {term}, but the current term is {current}"
 
 
 class _Stream:

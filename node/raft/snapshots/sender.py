@@ -138,7 +138,7 @@ class SnapshotUpload:
                 return
             except (RpcError, Malformed, TimeoutError, ValueError, ssl.SSLError, ConnectionError) as error:
                 code = error.code if isinstance(error, RpcError) else None
-                text = error.text if isinstance(error, RpcError) else str(error) or "the other member takes nothing"
+                text = error.text if isinstance(error, RpcError) else str(error) or "the peer is not reading"
             if code == Code.OK:
                 return  # it needs no more
             damages += code == Code.DATA_LOSS
@@ -150,8 +150,8 @@ class SnapshotUpload:
                 give_up_at = now + GIVE_UP_S
                 pause_s = FIRST_PAUSE_S
             elif now + pause_s > give_up_at:
-                raise SendFailed(f"nothing more has arrived for {GIVE_UP_S:g} s: {text}")
-            self._logger.warn("the stream of a snapshot broke, trying again", error=text)
+                raise SendFailed(f"no progress for {GIVE_UP_S:g} s: {text}")
+            self._logger.warn("snapshot stream failed, trying again", error=text)
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         raise SendFailed("the member has no URL")
@@ -169,7 +169,7 @@ class SnapshotUpload:
             await self._stream(call, place)
             call.half_close()
             if await _in_time(call.read()) is not None:
-                raise Malformed("the other member answers where nothing was asked")
+                raise Malformed("unexpected response from the peer")
         finally:
             await channel.close()
 
@@ -183,7 +183,7 @@ class SnapshotUpload:
                 while offset < size_bytes:
                     data = os.pread(file.fileno(), CHUNK_BYTES, offset)
                     if not data:
-                        raise SendFailed(f"{self._path}/{name} has become shorter")
+                        raise SendFailed(f"{self._path}/{name} was truncated")
                     await _in_time(call.send(encode_chunk(FilePosition(number, offset), data)))
                     offset += len(data)
                     self.sent_bytes += len(data)

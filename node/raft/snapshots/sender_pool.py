@@ -78,7 +78,7 @@ class SenderPool:
         member.began_at = time.monotonic()
         in_flight = sum(other.process is not None for other in self._members.values())
         if in_flight >= PROCESSES_MAX:
-            self._logger.warn("a snapshot has to wait for others", remote_peer_id=f"{to:x}", under_way=in_flight)
+            self._logger.warn("snapshot delayed by other transfers", remote_peer_id=f"{to:x}", under_way=in_flight)
             self._ended(to, False)
             return
         order = SendJob(
@@ -146,7 +146,7 @@ class SenderPool:
             return
         member.process = None
         if status is not None and status < 0:
-            self._logger.warn("a process that sent a snapshot was killed", remote_peer_id=f"{to:x}", signal=-status)
+            self._logger.warn("a snapshot sender process was killed", remote_peer_id=f"{to:x}", signal=-status)
         self._ended(to, status == 0)
 
     def _join(self, process: ChildProcess) -> int | None:

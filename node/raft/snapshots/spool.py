@@ -46,7 +46,7 @@ class Spool:
         size_bytes = self._header.size_bytes
         free_bytes = shutil.disk_usage(self._snap_path).free
         if free_bytes < size_bytes + RESERVE_BYTES:
-            raise DiskFull(f"the snapshot has {size_bytes} bytes, and the disk {free_bytes} bytes left")
+            raise DiskFull(f"the snapshot needs {size_bytes} bytes, but the disk has {free_bytes} bytes left")
         self._clear()
         Path(self.directory).mkdir(0o700)
 
@@ -56,7 +56,7 @@ class Spool:
         After an error nothing is written any more: chunks that were on their way raise Damaged.
         """
         if self._failed:
-            raise Damaged("an earlier part could not be written")
+            raise Damaged("an earlier chunk could not be written")
         self._failed = True  # until it is written
         number, offset = chunk.place
         self._open(number)
@@ -75,7 +75,7 @@ class Spool:
         if not self._failed:
             self._open(len(self._header.files))
         if self._completed != len(self._header.files):
-            raise Damaged("not all parts could be written")
+            raise Damaged("not all chunks could be written")
         accept(self._snap_path, self._index, self._files)
 
     def drop(self) -> None:
@@ -105,7 +105,7 @@ class Spool:
     def _complete(self) -> None:
         file = self._header.files[self._number]
         if self._crc != file.checksum:
-            raise Damaged(f"{file.name} has the checksum {self._crc:08x}, and not {file.checksum:08x}")
+            raise Damaged(f"{file.name} has checksum {self._crc:08x}, expected {file.checksum:08x}")
         began = time.monotonic()
         os.fsync(self._fd)
         self._fsync_s.observe(time.monotonic() - began)

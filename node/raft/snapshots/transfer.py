@@ -127,7 +127,7 @@ def encode_header(message: bytes, files: tuple[CheckpointFile, ...]) -> bytes:
 def decode_header(data: bytes) -> Header:
     """Raises Malformed for what `encode_header` does not make of a checkpoint."""
     if not _HEADER.size <= len(data) <= HEADER_MAX_BYTES or data[0] != HEADER_KIND:
-        raise Malformed("a snapshot that does not begin with a header")
+        raise Malformed("the snapshot does not start with a header")
     _, count, message_bytes = _HEADER.unpack_from(data)
     at = _HEADER.size + message_bytes
     try:
@@ -135,26 +135,26 @@ def decode_header(data: bytes) -> Header:
     except ValueError as error:
         raise Malformed(str(error)) from None
     if len(messages) != 1 or messages[0].type is not MessageType.SNAP or messages[0].snapshot is None:
-        raise Malformed("a snapshot that comes with another message")
+        raise Malformed("unexpected Raft message in the snapshot header")
     if not 1 <= count <= FILES_MAX:
-        raise Malformed(f"a snapshot of {count} files")
+        raise Malformed(f"invalid snapshot file count {count}")
     files: list[CheckpointFile] = []
     for _ in range(count):
         if at + _FILE.size > len(data):
-            raise Malformed("a header that is cut off")
+            raise Malformed("truncated snapshot header")
         size_bytes, crc, name_bytes = _FILE.unpack_from(data, at)
         at += _FILE.size
         name = data[at : at + name_bytes].decode("ascii", "replace")
         at += name_bytes
         if not is_name(name):
-            raise Malformed(f"a snapshot with a file called {ascii(name)[:60]}")
+            raise Malformed(f"invalid snapshot file name {ascii(name)[:60]}")
         files.append(CheckpointFile(name, size_bytes, crc))
     if at != len(data):
-        raise Malformed("a header that is not as long as it should be")
+        raise Malformed("invalid snapshot header length")
     if len({file.name for file in files}) != count:
-        raise Malformed("a snapshot with two files of one name")
+        raise Malformed("duplicate snapshot file name")
     if sum(file.size_bytes for file in files) > SIZE_MAX_BYTES:
-        raise Malformed("a snapshot of an impossible size")
+        raise Malformed("invalid snapshot size")
     return Header(messages[0], tuple(files))
 
 
@@ -165,11 +165,11 @@ def encode_chunk(place: FilePosition, data: bytes) -> bytes:
 def decode_chunk(message: bytes, expected: FilePosition, header: Header) -> Chunk | None:
     """The chunk that belongs at `expected`; None when its data is not what was sent. Raises Malformed for any other."""
     if len(message) <= _CHUNK.size or message[0] != CHUNK_KIND or len(message) > _CHUNK.size + CHUNK_MAX_BYTES:
-        raise Malformed("a message that is no chunk of a snapshot")
+        raise Malformed("malformed snapshot chunk")
     _, number, offset, crc = _CHUNK.unpack_from(message)
     place = FilePosition(number, offset)
     if place != expected or number == len(header.files):
-        raise Malformed(f"a chunk of file {number} from {offset} on, where that of {tuple(expected)} should come")
+        raise Malformed(f"received a chunk of file {number} at offset {offset}, expected {tuple(expected)}")
     data = message[_CHUNK.size :]
     if offset + len(data) > header.files[number].size_bytes:
         raise Malformed(f"a chunk beyond the end of file {number}")
@@ -183,8 +183,8 @@ def encode_place(place: FilePosition) -> bytes:
 def decode_place(message: bytes, files: tuple[CheckpointFile, ...]) -> FilePosition:
     """Where to begin. Raises Malformed for a place that is not in the snapshot."""
     if len(message) != _PLACE.size or message[0] != PLACE_KIND:
-        raise Malformed("a message that is no place in a snapshot")
+        raise Malformed("malformed snapshot position")
     _, number, offset = _PLACE.unpack(message)
     if number > len(files) or offset > (files[number].size_bytes if number < len(files) else 0):
-        raise Malformed(f"a place that is not in the snapshot: file {number}, offset {offset}")
+        raise Malformed(f"position outside the snapshot: file {number}, offset {offset}")
     return FilePosition(number, offset)

@@ -112,7 +112,7 @@ class WriteAheadLog:
         Raises LogFull; OSError when the directory cannot be written.
         """
         if holds_log(directory):
-            raise LogError("the directory holds a log already")
+            raise LogError("the directory already contains a WAL")
         replay = Replay(cache_bytes)
         replay.metadata = metadata
         replay.snapshot = snapshot
@@ -143,7 +143,7 @@ class WriteAheadLog:
         found = segments_among(names)
         newest = find_newest(names)
         if not found:
-            raise LogError("the directory holds no log")
+            raise LogError("the directory contains no WAL")
         replay = Replay(cache_bytes, newest)
         segments: list[_Segment] = []
         end = 0
@@ -337,10 +337,10 @@ class WriteAheadLog:
             offset = span.offsets[index - span.first]
             payload = payload_at(data, offset - begin)
             if payload is None or len(payload) < ENTRY_FIXED_BYTES:
-                raise LogDamaged(segment.name, offset, "a record with a wrong checksum")
+                raise LogDamaged(segment.name, offset, "record checksum mismatch")
             entry = decode_entry(payload)
             if entry[1] != index or entry[0] != self._entries.term_of(index):
-                raise LogDamaged(segment.name, offset, f"entry {entry[1]} where entry {index} was written")
+                raise LogDamaged(segment.name, offset, f"found entry {entry[1]}, expected entry {index}")
             max_bytes -= record_size(len(payload))
             if max_bytes < 0 and (result or not first):
                 break

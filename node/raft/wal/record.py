@@ -136,7 +136,7 @@ def encode_hard_state(state: HardState) -> bytes:
 def decode_hard_state(payload: bytes) -> HardState:
     """The reverse of `encode_hard_state`; ValueError when the payload is not one."""
     if len(payload) != _HARD_STATE.size:
-        raise ValueError(f"a hard state of {len(payload)} bytes")
+        raise ValueError(f"invalid hard state of {len(payload)} bytes")
     return HardState(*_HARD_STATE.unpack(payload))
 
 
@@ -148,7 +148,7 @@ def encode_snapshot(snapshot: SnapshotRecord) -> bytes:
 def decode_snapshot(payload: bytes) -> SnapshotRecord:
     """The reverse of `encode_snapshot`; ValueError when the payload is not one."""
     if len(payload) < _SNAPSHOT.size:
-        raise ValueError(f"a snapshot of {len(payload)} bytes")
+        raise ValueError(f"invalid snapshot record of {len(payload)} bytes")
     index, term = _SNAPSHOT.unpack_from(payload)
     return SnapshotRecord(index, term, payload[_SNAPSHOT.size :])
 
@@ -156,7 +156,7 @@ def decode_snapshot(payload: bytes) -> SnapshotRecord:
 def decode_entry(payload: bytes) -> Entry:
     """The entry in the payload of an ENTRY record; ValueError when it is not one."""
     if len(payload) < ENTRY_FIXED_BYTES:
-        raise ValueError(f"an entry of {len(payload)} bytes")
+        raise ValueError(f"invalid entry of {len(payload)} bytes")
     term, index, entry_type = _ENTRY.unpack_from(payload)
     return term, index, entry_type, payload[ENTRY_FIXED_BYTES:]
 
@@ -171,10 +171,10 @@ def encode_segment_head(head: SegmentHead) -> bytes:
 def decode_segment_head(payload: bytes) -> SegmentHead:
     """The reverse of `encode_segment_head`; ValueError when it is not one or its version is not known here."""
     if len(payload) < _SEGMENT_HEAD.size or payload[: len(_MAGIC)] != _MAGIC:
-        raise ValueError("not the head of a segment")
+        raise ValueError("invalid segment header")
     _, version, _, previous_crc, sequence, first_index, previous_term = _SEGMENT_HEAD.unpack_from(payload)
     if version != FORMAT_VERSION:
-        raise ValueError(f"format version {version}, this program reads {FORMAT_VERSION}")
+        raise ValueError(f"format version {version}, this release supports {FORMAT_VERSION}")
     return SegmentHead(version, previous_crc, sequence, first_index, previous_term)
 
 

@@ -57,7 +57,7 @@ class Replay:
         there, which only the last segment may have. Raises LogDamaged.
         """
         if self._sequence is not None and sequence != self._sequence + 1:
-            raise LogDamaged(name, 0, f"the segment of sequence {self._sequence + 1} is missing before it")
+            raise LogDamaged(name, 0, f"preceding segment {self._sequence + 1} is missing")
         previous = self._sequence
         self._sequence, self._name = sequence, name
         self._head_types = [RecordType.SEGMENT_HEAD, RecordType.METADATA, RecordType.HARD_STATE, RecordType.SNAPSHOT]
@@ -75,10 +75,10 @@ class Replay:
             except ValueError as error:
                 raise LogDamaged(name, record.offset, str(error)) from None
         if self._head_types:
-            raise LogDamaged(name, reader.offset, "the segment's head is not whole")
+            raise LogDamaged(name, reader.offset, "incomplete segment header")
         verdict = ending(data, reader.offset, reader.chain)
         if verdict is TailEnd.DAMAGED or (verdict is TailEnd.TORN and not last):
-            raise LogDamaged(name, reader.offset, "a record with a wrong checksum")
+            raise LogDamaged(name, reader.offset, "record checksum mismatch")
         self.torn = verdict is TailEnd.TORN
         newest = self._newest
         ends_in_zeros = not self.torn and reader.offset < len(data)
@@ -97,7 +97,7 @@ class Replay:
     def _head_record(self, record: Record, is_first: bool, first_index: int) -> None:
         expected = self._head_types.pop(0)
         if record.type != expected:
-            raise ValueError(f"a record of type {record.type} where type {expected} belongs")
+            raise ValueError(f"found record type {record.type}, expected type {expected}")
         match expected:
             case RecordType.SEGMENT_HEAD:
                 self._segment_head(decode_segment_head(record.payload), is_first, first_index)
@@ -110,11 +110,11 @@ class Replay:
 
     def _segment_head(self, head: SegmentHead, is_first: bool, first_index: int) -> None:
         if head.sequence != self._sequence or head.first_index != first_index:
-            raise ValueError(f"the segment calls itself {head.sequence:x}-{head.first_index:x}")
+            raise ValueError(f"the header identifies the segment as {head.sequence:x}-{head.first_index:x}")
         if is_first:
             self.entries.reset(first_index - 1, head.previous_term)
         elif head.previous_crc != self.chain:
-            raise ValueError("it does not continue the segment before: wrong checksum")
+            raise ValueError("checksum does not match the previous segment")
         elif first_index != self.entries.last_index + 1:
             raise ValueError(f"entries {self.entries.last_index + 1} to {first_index - 1} are missing before it")
 
@@ -125,7 +125,7 @@ class Replay:
             term, index, _, _ = entry
             entries = self.entries
             if not 0 < index <= entries.last_index + 1:
-                raise ValueError(f"entry {index} behind entry {entries.last_index}")
+                raise ValueError(f"entry {index} follows entry {entries.last_index}")
             assert self._sequence is not None
             entries.add(self._sequence, index, term, record.offset)
             if entries.last_index == entries.boundary_index:
@@ -139,4 +139,4 @@ class Replay:
             if place_snapshot(self.entries, self.snapshot):
                 self.cache.clear()
         else:
-            raise ValueError(f"a record of type {record.type} has no place here")
+            raise ValueError(f"unexpected record type {record.type}")

@@ -411,7 +411,7 @@ def test_what_a_member_forwards_is_looked_at_first(member: MemberUnderTest, fram
     member.lead_by(MEMBER, solo=True)
     member.turn(frame)
     assert member.forwarded() == []
-    assert member.log.has("dropped what another member forwarded")
+    assert member.log.has("dropped an invalid message forwarded by a peer")
 
 
 @pytest.mark.parametrize("user", [pack_user("änn", 3, AuthMethod.LOGIN), pack_refused(*errors.INVALID_AUTH_TOKEN)])

@@ -384,7 +384,7 @@ def test_a_bug_in_a_flush_ends_the_process() -> None:
 def test_MA15_shortage() -> None:
     gib = 1 << 30
     assert quota.shortage(99, 100, gib, 0) is None
-    assert quota.shortage(100, 100, gib, 0) == "the database has 100 bytes, and its quota is 100"
+    assert quota.shortage(100, 100, gib, 0) == "the database size is 100 bytes, and its quota is 100"
     assert quota.shortage(100, None, gib, 0) is None
     assert quota.shortage(0, None, quota.RESERVE_BYTES + 5, 5) is None
     assert quota.shortage(0, None, quota.RESERVE_BYTES + 4, 5) == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"

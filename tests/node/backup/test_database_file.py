@@ -93,7 +93,7 @@ def test_a_file_that_was_cut_short(large):
     size = large.stat().st_size
     with large.open("r+b") as file:
         file.truncate(size - 1)
-    with pytest.raises(Damaged, match=f"the file has {size - 1} bytes of {size}"):
+    with pytest.raises(Damaged, match=f"the file is truncated: {size - 1} of {size}"):
         contents(large)
 
 

@@ -146,7 +146,7 @@ class TestFile:
             ("name: [a]\n", "a list for name is not a value of type string"),
             ("cors: {a: b}\n", "a map for cors is not a value of type strings"),
             ("client-transport-security: x\n", "client-transport-security must be a map"),
-            ("- a\n", "f.yml holds no map of settings"),
+            ("- a\n", "f.yml is not a map of settings"),
         ],
     )
     def test_a_value_of_another_type(self, text: str, reason: str) -> None:
@@ -288,8 +288,7 @@ class TestDecidingKeys:
         text = refused(line)
         head, _, hint = text.partition("; did you mean ")
         assert head == (
-            f"unknown key {key} in the configuration file, "
-            "which would decide who may connect or which cluster is formed"
+            f"unknown key {key} in the configuration file, which may affect access control or cluster bootstrap"
         )
         assert meant is None or hint.rstrip("?") == meant
 
@@ -299,7 +298,7 @@ class TestDecidingKeys:
         assert refused(line) == f"{key} is set more than once in the configuration file"
         twice = "name: a\nNAME: b"
         assert read(twice).name == "b"
-        assert "key is set again in the configuration file; the last counts" in warnings(twice)
+        assert "duplicate key in the configuration file; using the last value" in warnings(twice)
 
 
 class TestHowPeopleSaveFiles:

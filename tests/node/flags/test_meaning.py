@@ -81,7 +81,7 @@ class TestMeaning:
         """SL18."""
         result = run(f"--quota-backend-bytes={8 * 1024**3 + 1}")
         assert isinstance(result, Start)
-        assert result.notes[-1].msg == "quota exceeds the maximum that is suggested"
+        assert result.notes[-1].msg == "quota exceeds the recommended maximum"
 
     def test_tls_files_beside_a_plain_url_are_warned_of(self) -> None:
         """S35."""

@@ -4,6 +4,7 @@ import pytest
 
 from kvorum.node.flags import Exit, Start
 from kvorum.node.flags.command_line import shown
+from kvorum.node.flags.gates import GATES
 from kvorum.node.flags.table import FLAGS, IGNORED, Support
 from kvorum.node.flags.values import ValueKind
 from kvorum.telemetry.log import Level, LogFormat
@@ -131,6 +132,8 @@ class TestForms:
         assert (result.code, result.stderr) == (0, "")
         for name in FLAGS:
             assert f"  --{name} '" in result.stdout
+        for name in GATES:
+            assert f"  {name}=" in result.stdout
         assert max(map(len, result.stdout.splitlines())) <= 120
 
     def test_version_is_four_lines_that_tools_read_and_kvorums_own(self) -> None:

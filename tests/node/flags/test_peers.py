@@ -108,12 +108,12 @@ class TestTls:
             *("--peer-cert-allowed-hostname=a", "--client-cert-allowed-hostname=a"),
             *("--peer-crl-file=a", "--client-crl-file=a"),
         ):
-            assert warnings(flag)[-1].endswith("everybody is let in there")
+            assert warnings(flag)[-1].endswith("it accepts any client")
 
     def test_certificates_that_members_make_themselves_are_not_asked_for(self) -> None:
         arguments = (*HTTPS, "--peer-auto-tls", "--peer-client-cert-auth")
         assert not asks_for_certificates(config(*arguments).peer_tls)
-        assert "members make their own certificates, so none is asked for" in warnings(*arguments)
+        assert "peer certificates are not verified with --peer-auto-tls" in warnings(*arguments)
         assert asks_for_certificates(config(*HTTPS, *FILES, "--peer-client-cert-auth").peer_tls)
 
 

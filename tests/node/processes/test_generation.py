@@ -42,7 +42,7 @@ def test_silence_of_one_child_fails_it() -> None:
     assert (generation.state, generation.failed_child, generation.reason) == (
         GenerationState.FAILED,
         "apply",
-        "silent for 10 s",
+        "no heartbeat for 10 s",
     )
 
 
@@ -64,7 +64,7 @@ def test_a_first_word_may_take_longer() -> None:
         generation.heard("raft", ControlMessage.BEAT, "", now_s)
     assert generation.state is GenerationState.STARTING
     generation.check(FIRST_MESSAGE_LIMIT_S)
-    assert (generation.failed_child, generation.reason) == ("apply", f"silent for {FIRST_MESSAGE_LIMIT_S:g} s")
+    assert (generation.failed_child, generation.reason) == ("apply", f"no heartbeat for {FIRST_MESSAGE_LIMIT_S:g} s")
 
 
 def test_a_long_operation_may_be_silent() -> None:

@@ -155,7 +155,7 @@ class TestOneFaultDomain:
         member.wait_for(READY, 2)
         assert not alive(pid)
         failure = next(line for line in member.lines() if line["level"] == "error")
-        assert failure["reason"] == "silent for 2 s"
+        assert failure["reason"] == "no heartbeat for 2 s"
 
     def test_children_outlive_a_supervisor_that_was_stopped_for_long(self, make_member: MakeMember) -> None:
         """What the children said meanwhile is read before their silence is judged."""
@@ -198,7 +198,7 @@ class TestOneFaultDomain:
         member.wait_for(READY, 2)
         assert member.report("raft0")["incarnation"] != first["incarnation"]
         assert not alive(first["pid"])
-        again = next(line for line in member.lines() if line["msg"] == "all processes are started again")
+        again = next(line for line in member.lines() if line["msg"] == "restarting all member processes")
         assert (again["level"], again["reason"]) == ("info", "told to ask for another generation")
         assert not [line for line in member.lines() if line["level"] in ("warn", "error")]
 
@@ -206,7 +206,7 @@ class TestOneFaultDomain:
         """S41: members that join it later must not be dropped because a process fails."""
         member.tell("die-once-watch")
         member.start("--force-new-cluster")
-        assert member.count("a process of the member failed; all are started again") == 1
+        assert member.count("a member process failed; restarting all processes") == 1
         assert member.report("raft0")["force_new_cluster"]
         member.tell("restart-once-raft")
         member.wait_for(READY, 2)
@@ -283,7 +283,7 @@ class TestStop:
     def test_a_member_that_is_not_ready_yet_stops_too(self, member: Member) -> None:
         member.tell("long-apply")
         member.launch()
-        member.wait_for("long operation begins")
+        member.wait_for("long operation started")
         member.signal(signal.SIGTERM)
         assert member.status() == -signal.SIGTERM
         assert READY not in member.messages()

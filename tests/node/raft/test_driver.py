@@ -284,7 +284,7 @@ def test_without_room_for_a_segment_proposals_are_refused_and_nothing_else_chang
         sequence += 2
     assert answered == refused(errors.NO_SPACE, sequence - 2, sequence - 1)
     assert raft.wal.last_index
-    assert raft.log.has("there is no room for the log")
+    assert raft.log.has("no disk space for the WAL")
     raft.propose(proposal(5 * KIB, first=7, sender=Process.APPLY), proposal(5 * KIB, first=9, sender=FRONT + 1))
     assert raft.refusals(Process.APPLY) == refused(errors.NO_SPACE, 7), "also what apply proposes itself"
     assert raft.refusals(FRONT + 1) == refused(errors.NO_SPACE, 9)
@@ -309,7 +309,7 @@ def test_without_room_at_the_start_it_leads_as_soon_as_there_is_some(child: Chil
     raft.start(index=2, term=2, membership=founded())
     raft.driver.tick()
     assert not any(solo for _, _, _, solo in raft.leadership())
-    assert raft.log.has("there is no room for the log")
+    assert raft.log.has("no disk space for the WAL")
     assert raft.wal.last_index == last
     raft.disk.free_bytes = 1 << 20
     raft.clock.now_s += 1
@@ -354,7 +354,7 @@ def test_a_store_that_does_not_belong_to_the_log_is_refused(
     with pytest.raises(LogMismatch) as refusal:
         raft.start(index, term)
     message = str(refusal.value)
-    assert f"/member/db stands at entry {index} of term {term}, but the log " in message
+    assert f"/member/db is at entry {index} of term {term}, but the WAL " in message
     assert f"/member/wal {fault}: " in message
     raft.stop()
 
@@ -375,7 +375,7 @@ def test_segments_are_released_up_to_what_the_store_has_on_disk(child: ChildCont
         assert figures[f"{series}_duration_seconds"]["count"] == 1
     raft.stop()
     again = RaftUnderTest(child, left.killed())
-    with pytest.raises(LogMismatch, match=r"stands at entry 0 of term 0, but the log .* begins with entry"):
+    with pytest.raises(LogMismatch, match=r"is at entry 0 of term 0, but the WAL .* begins with entry"):
         again.start(index=0)
     again.stop()
     once_more = RaftUnderTest(child, left.killed()).start(index=29, term=2, membership=founded())
@@ -406,8 +406,8 @@ def test_the_log_of_another_member_is_refused_and_both_are_named(tmp_path: Path,
     object.__setattr__(other, "member_id", 0xABC)
     with pytest.raises(LogMismatch) as refusal:
         open_log(other, Lines().logger)
-    assert f"the log {path} is that of member {MEMBER:x} of cluster 7" in str(refusal.value)
-    assert f"{tmp_path / 'other'} is that of member abc of cluster 7" in str(refusal.value)
+    assert f"the WAL {path} belongs to member {MEMBER:x} of cluster 7" in str(refusal.value)
+    assert f"{tmp_path / 'other'} belongs to member abc of cluster 7" in str(refusal.value)
     open_log(child, Lines().logger).close()
     other.lifeline.close()
 

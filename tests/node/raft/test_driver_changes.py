@@ -212,7 +212,7 @@ def test_only_promotions_are_taken_from_another_member(group: Group, op: Op) -> 
     leader = group.elect(A)
     record = pack_record(op, MemberChange(ID=C).SerializeToString())
     leader.driver.on_forward(B, b"c" + pack_batch(FRONT, B, INCARNATION, 1, [record]))
-    assert "dropped what a member sent" in leader.log.lines[-1]
+    assert "dropped an invalid message from a peer" in leader.log.lines[-1]
     group.settle()
     assert not leader.entries() and not group[B].refusals()
 

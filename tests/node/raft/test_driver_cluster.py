@@ -311,7 +311,7 @@ def test_what_members_do_not_send_each_other_is_dropped(group: Group, payload: b
     leader = group.elect(A)
     leader.driver.on_forward(B, payload)
     assert not leader.refusals()
-    assert "dropped what a member sent" in leader.log.lines[-1]
+    assert "dropped an invalid message from a peer" in leader.log.lines[-1]
 
 
 def test_a_read_under_a_strange_context_is_answered_to_nobody(group: Group) -> None:
@@ -409,7 +409,7 @@ def test_what_another_member_proposes_must_be_a_proposal(group: Group, entry: En
     leader.driver.on_messages(B, [Message(MessageType.PROP, A, B, entries=[entry])])
     group.settle()
     assert leader.wal.last_index == last
-    assert leader.log.has("dropped a proposal that is none")
+    assert leader.log.has("dropped a malformed proposal")
 
 
 def test_what_is_to_be_said_while_there_is_no_room_for_the_log_is_bounded(group: Group) -> None:
@@ -419,7 +419,7 @@ def test_what_is_to_be_said_while_there_is_no_room_for_the_log_is_bounded(group:
     for number in range(30):
         group[A].propose(proposal(5 * KIB, first=1 + number))
         group.settle()
-    assert follower.log.has("there is no room for the log")
+    assert follower.log.has("no disk space for the WAL")
     group.tick(300)
     writer = follower.driver._writer
     assert sum(len(work.responses) for work in writer._work) < 300
@@ -446,7 +446,7 @@ def test_a_leader_without_room_for_its_log_hands_leadership_on_to_one_that_has_s
     taken = fill_log(leader, group)
     group.tick(20)
     assert group.leader() in (B, C)
-    assert leader.log.has("there is no room for the log; handing leadership on")
+    assert leader.log.has("no disk space for the WAL; transferring leadership")
     leader.propose(proposal(5 * KIB, first=taken + 2))
     group.settle()
     of_another = group[group.leader()]

@@ -70,7 +70,7 @@ def test_a_log_that_finds_no_room_when_it_is_opened_waits_for_it(
     lines = Lines()
     FullDisk(monkeypatch, 2)
     open_log(child, lines.logger).close()
-    assert sum("cannot open the log, trying again" in line for line in lines.lines) == 2
+    assert sum("cannot open the WAL, trying again" in line for line in lines.lines) == 2
 
 
 def test_a_member_that_waits_for_room_for_its_log_can_be_stopped(

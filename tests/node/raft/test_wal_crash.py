@@ -139,7 +139,7 @@ class TestSegmentsThatDoNotFit:
 
     def test_one_missing_in_the_middle(self) -> None:
         del self.disk.entries[self.names[2]]
-        self.refused(self.names[3], "sequence 2 is missing")
+        self.refused(self.names[3], "segment 2 is missing")
 
     def test_the_first_missing_though_no_snapshot_covers_it(self) -> None:
         del self.disk.entries[self.names[0]]
@@ -149,17 +149,17 @@ class TestSegmentsThatDoNotFit:
         other, _ = written_log([501] * 30, segment_bytes=4096)
         assert segment_names(other) == self.names
         self.disk.entries[self.names[2]] = other.entries[self.names[2]]
-        self.refused(self.names[2], "does not continue the segment before")
+        self.refused(self.names[2], "does not match the previous segment")
 
     def test_one_under_the_name_of_another(self) -> None:
         self.disk.entries[self.names[2]] = self.disk.entries[self.names[1]]
-        self.refused(self.names[2], "the segment calls itself 1-")
+        self.refused(self.names[2], "the header identifies the segment as 1-")
 
     def test_one_that_is_empty_or_zero_or_whose_head_is_cut(self) -> None:
         whole = bytes(content(self.disk))
         for left in (b"", bytes(4096), whole[:100], whole[:100].ljust(4096, b"\0")):
             content(self.disk)[:] = left
-            self.refused(self.names[-1], "head is not whole")
+            self.refused(self.names[-1], "incomplete segment header")
 
     def test_a_record_missing_at_the_end_of_one_that_is_not_the_last(self) -> None:
         used = content(self.disk, 1)
@@ -171,7 +171,7 @@ class TestSegmentsThatDoNotFit:
     def test_a_torn_record_in_one_that_is_not_the_last(self) -> None:
         used = content(self.disk, 1)
         used[len(used.rstrip(b"\0")) - 5 :] = b""
-        self.refused(self.names[1], "wrong checksum")
+        self.refused(self.names[1], "checksum mismatch")
 
 
 steps = st.lists(

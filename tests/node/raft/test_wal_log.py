@@ -138,11 +138,11 @@ class TestCreate:
 
     def test_not_over_a_log(self, disk: SimulatedDisk) -> None:
         create(disk).close()
-        with pytest.raises(LogError, match="holds a log already"):
+        with pytest.raises(LogError, match="already contains a WAL"):
             create(disk)
 
     def test_not_from_nothing(self, disk: SimulatedDisk) -> None:
-        with pytest.raises(LogError, match="holds no log"):
+        with pytest.raises(LogError, match="contains no WAL"):
             reopen(disk)
 
 
@@ -223,7 +223,7 @@ class TestEntries:
             place = bytes(content(disk)).index(entry(2)[3])
             content(disk)[place] ^= 1
             assert log.read(1, 2, 0) == [entry(1)]
-            with pytest.raises(LogDamaged, match=r"0000-0000000000000001\.wal, offset \d+: a record with a wrong"):
+            with pytest.raises(LogDamaged, match=r"0000-0000000000000001\.wal, offset \d+: record checksum"):
                 log.read(1, 3, 1 << 20)
 
 

@@ -86,7 +86,7 @@ def test_a_payload_too_short_is_refused(decode: object) -> None:
 
 
 def test_a_newer_format_is_refused_by_its_number() -> None:
-    with pytest.raises(ValueError, match="format version 2, this program reads 1"):
+    with pytest.raises(ValueError, match="format version 2, this release supports 1"):
         decode_segment_head(encode_segment_head(SegmentHead(2, 0, 0, 1, 0)))
 
 

@@ -153,16 +153,16 @@ class TestJoining:
             place.start(f"--initial-cluster={others}", "--initial-cluster-state=existing")
 
     def test_a_cluster_of_another_make(self, place: Place) -> None:
-        place.remote = remote("b", "c", incompatible="its members are not kvorum's")
+        place.remote = remote("b", "c", incompatible="its members do not run kvorum")
         assert place.refusal(*EXISTING) == "incompatible with current running cluster"
-        assert [(line["level"], line["reason"]) for line in place.lines] == [("warn", "its members are not kvorum's")]
+        assert [(line["level"], line["reason"]) for line in place.lines] == [("warn", "its members do not run kvorum")]
         assert place.stored is None
 
     def test_one_that_has_run_before_is_warned(self, place: Place) -> None:
         place.remote = remote("a", "b", "c")
         assert not place.start(*EXISTING).founder
         assert [line["level"] for line in place.lines] == ["warn"]
-        assert "removed and added anew" in place.lines[0]["msg"]
+        assert "add it again" in place.lines[0]["msg"]
 
     def test_one_that_ended_before_its_log_began_has_joined(self, place: Place) -> None:
         place.remote = remote("b", "c")
@@ -184,24 +184,24 @@ class TestLaterStarts:
 
     def test_a_log_without_an_identity_is_somebody_elses(self, place: Place) -> None:
         place.log_begins()
-        with pytest.raises(DataDirError, match="holds no identity, but there is data"):
+        with pytest.raises(DataDirError, match="has no identity file but contains data"):
             place.start(*NEW)
 
     def test_so_is_one_in_a_directory_of_its_own(self, place: Place, tmp_path: Path) -> None:
         place.log_begins()
         shutil.move(tmp_path / "member" / "wal", tmp_path / "w")
-        with pytest.raises(DataDirError, match=r"there is data \(.*/w, .*/member/db\)"):
+        with pytest.raises(DataDirError, match=r"contains data \(.*/w, .*/member/db\)"):
             place.start(f"--wal-dir={tmp_path / 'w'}")
 
     def test_and_a_database(self, place: Place) -> None:
         (place.data_dir / "member" / "db").mkdir()
         (place.data_dir / "member" / "db" / "CURRENT").touch()
-        with pytest.raises(DataDirError, match="holds no identity, but there is data"):
+        with pytest.raises(DataDirError, match="has no identity file but contains data"):
             place.start(*NEW)
 
     def test_a_new_cluster_is_forced_only_upon_data(self, place: Place) -> None:
         """S41."""
-        warning = "--force-new-cluster drops members of a cluster that is there, and here is no data yet"
+        warning = "--force-new-cluster requires existing data, but this member has none"
         assert place.start("--force-new-cluster").founder
         assert [line["msg"] for line in place.lines] == [warning]
         place.log_begins()

@@ -249,4 +249,4 @@ class TestReference:
         server, _ = running
         remote = remote_http.ask([f"http://{server.peer_address}"], parsed().peer_tls, 10.0, QUIET, Level.WARN)
         assert remote is not None
-        assert remote.incompatible == "its members are not kvorum's"
+        assert remote.incompatible == "its members do not run kvorum"

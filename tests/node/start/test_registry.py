@@ -143,7 +143,7 @@ def test_a_url_that_is_none() -> None:
 def test_two_members_of_one_name() -> None:
     other = Other("2")
     other.register("b", "a=http://b:1")
-    assert other.refusal() == 'discovery: two members are called "a"; give each a --name of its own'
+    assert other.refusal() == 'discovery: two members are named "a"; give each a unique --name'
 
 
 def test_a_token_is_a_path() -> None:

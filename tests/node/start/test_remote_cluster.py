@@ -97,7 +97,7 @@ class TestPages:
             ("0.1.0", "not_decided", ""),
             ("0.1.0", "3.8.0", "it is at version 3.8.0, this member at 3.7.0"),
             ("0.1.0", "4.0.0", "it is at version 4.0.0, this member at 3.7.0"),
-            (None, "3.7.0", "its members are not kvorum's"),
+            (None, "3.7.0", "its members do not run kvorum"),
         ],
     )
     def test_who_can_be_joined(self, make: str | None, version: str, reason: str) -> None:
@@ -230,9 +230,9 @@ class TestAsking:
             (says(page("200 OK", b"X: 1\r\n" * 200, b"")), "got more than 100 headers"),
             (
                 says(page("200 OK", HEADERS, b" " * (ANSWER_MAX_BYTES + 1))),
-                f"an answer of more than {ANSWER_MAX_BYTES} bytes",
+                f"the response exceeds {ANSWER_MAX_BYTES} bytes",
             ),
-            (pages(HEADERS, version=b"[]"), "not a page of versions"),
+            (pages(HEADERS, version=b"[]"), "invalid /version response"),
         ],
     )
     def test_what_is_no_answer(self, answer: Answer, error: str) -> None:

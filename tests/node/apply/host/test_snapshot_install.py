@@ -73,7 +73,7 @@ def test_a_member_that_joins_has_no_database(host: HostUnderTest) -> None:
 
 def test_a_snapshot_that_holds_something_else_does_not_start(host: HostUnderTest) -> None:
     host.make(Path(place(str(host.snap), 9, DECIDED)), 8)
-    with pytest.raises(CannotOpen, match="the snapshot of entry 9 holds entry 8 instead"):
+    with pytest.raises(CannotOpen, match="the snapshot for index 9 is at index 8"):
         host.opened()
 
 

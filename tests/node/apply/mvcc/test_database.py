@@ -133,7 +133,7 @@ def test_a_store_of_a_later_release_is_refused_by_name(tmp_path: Path, read_only
     database.close()
     for _ in range(2):  # nothing was changed, and no lock is left
         with pytest.raises(
-            NewerFormat, match=f"it has format {FORMAT + 1} of the store, and this release reads {FORMAT}"
+            NewerFormat, match=f"store has format {FORMAT + 1}, but this release supports only up to {FORMAT}"
         ):
             Database(path, read_only=read_only)
 

@@ -135,7 +135,7 @@ def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: 
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
     assert not is_made
-    assert reason.startswith("cannot make a snapshot: the disk has 1048576 bytes left")
+    assert reason.startswith("cannot create a snapshot: the disk has 1048576 bytes left")
     assert names(under_test.snap) == []
 
 
@@ -145,7 +145,7 @@ def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp
     under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
-    assert (is_made, reason) == (False, "cannot make a snapshot: the last changes wait for room on the disk")
+    assert (is_made, reason) == (False, "cannot create a snapshot: no disk space to commit the latest writes")
     machine.commit()
     under_test.backups.ask(16, 2)
     ((*_, is_made, path),) = under_test.answers()

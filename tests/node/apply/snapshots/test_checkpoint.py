@@ -197,7 +197,7 @@ def test_without_room_nothing_is_flushed(
     answer = under_test.answer()
     assert (answer.number, answer.index, answer.term) == (1, 0, 0)
     assert answer.text.startswith(f"the disk has {RESERVE_BYTES} bytes left")
-    assert under_test.log.has("cannot make a snapshot for a follower")
+    assert under_test.log.has("cannot create a snapshot for a follower")
     assert list((tmp_path / "snap").iterdir()) == []
     assert under_test.took == []
 

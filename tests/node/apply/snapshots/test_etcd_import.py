@@ -54,13 +54,13 @@ def lease_row(lease_id: int, ttl_s: int, left_s: int = 0) -> Row:
 @pytest.mark.parametrize(
     ("key", "lease", "reason"),
     [
-        ([(b"short", KEEPS[1])], [], "has the row b'short'"),
-        ([(mark(2, 0) + b"x", KEEPS[1])], [], "has the row"),
-        ([(mark(2**63, 0), KEEPS[1])], [], "there is no revision 9223372036854775808"),
-        ([(mark(2, 0), b"\xff\xff")], [], "is no KeyValue"),
-        ([(mark(2, 0), b"\x10\x02")], [], "has no key"),
-        ([KEEPS], [lease_row(7, 0)], "has the id 7 and 0 s"),
-        ([KEEPS], [(b"\0" * 8, lease_row(7, 5)[1])], "has the id 7 and 5 s"),
+        ([(b"short", KEEPS[1])], [], "has the invalid row b'short'"),
+        ([(mark(2, 0) + b"x", KEEPS[1])], [], "has the invalid row"),
+        ([(mark(2**63, 0), KEEPS[1])], [], "invalid revision 9223372036854775808"),
+        ([(mark(2, 0), b"\xff\xff")], [], "is not a KeyValue"),
+        ([(mark(2, 0), b"\x10\x02")], [], "does not start with a key"),
+        ([KEEPS], [lease_row(7, 0)], "ID 7, TTL 0 s"),
+        ([KEEPS], [(b"\0" * 8, lease_row(7, 5)[1])], "ID 7, TTL 5 s"),
     ],
 )
 def test_rows_that_no_store_writes(tmp_path: Path, key: list[Row], lease: list[Row], reason: str) -> None:
@@ -69,7 +69,7 @@ def test_rows_that_no_store_writes(tmp_path: Path, key: list[Row], lease: list[R
 
 
 def test_revisions_end(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="there is no revision"):
+    with pytest.raises(ValueError, match="invalid revision"):
         imported(content([KEEPS]), tmp_path / "db", 2**63)
 
 

@@ -107,8 +107,8 @@ def test_releases_up_to_3_5_look_at_fewer_rights(database: Database) -> None:
 
 
 def test_a_version_that_is_none(database: Database) -> None:
-    with pytest.raises(Damaged, match="'next' is no version of a cluster"):
+    with pytest.raises(Damaged, match="'next' is not a valid cluster version"):
         EtcdWalImport(database, "next")
     log = Log(database, "3.5.0")
-    with pytest.raises(Damaged, match="'' is no version of a cluster"):
+    with pytest.raises(Damaged, match="'' is not a valid cluster version"):
         log(cluster_version_set=b"\xff")

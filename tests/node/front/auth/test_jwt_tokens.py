@@ -182,10 +182,10 @@ def test_keys_that_cannot_be_used_end_the_start(keys: dict[str, tuple[str, str]]
         ),
         ("RS256", str(tmp_path / "text"), "", f"cannot use {tmp_path}/text, a key of --auth-token: "),
         ("RS256", keys["RS256"][0], str(tmp_path / "other"), "public and private keys don't match"),
-        ("RS256", keys["ES256"][0], "", "are none for RS256"),
-        ("ES384", keys["ES256"][0], "", "are none for ES384"),
-        ("ES384", "", keys["ES256"][1], "are none for ES384"),
-        ("EdDSA", "", keys["ES256"][1], "are none for EdDSA"),
+        ("RS256", keys["ES256"][0], "", "are not valid for RS256"),
+        ("ES384", keys["ES256"][0], "", "are not valid for ES384"),
+        ("ES384", "", keys["ES256"][1], "are not valid for ES384"),
+        ("EdDSA", "", keys["ES256"][1], "are not valid for EdDSA"),
         ("HS256", keys["RS256"][1], "", "cannot use the keys"),
     ):
         with pytest.raises(StartFailed, match=text):

@@ -304,7 +304,7 @@ def test_no_sample_beside_those_of_the_series() -> None:
 def test_a_counter_without_total_keeps_its_name_wherever_it_stands() -> None:
     page = render({1: {"etcd_server_health_success": 2}}, [], {}).decode()
     assert page.startswith(
-        "# HELP etcd_server_health_success Checks of /health that succeeded.\n"
+        "# HELP etcd_server_health_success Successful /health checks.\n"
         "# TYPE etcd_server_health_success counter\n"
         "etcd_server_health_success 2\n"
     )

@@ -328,7 +328,7 @@ def test_a52_a_hash_that_would_take_too_long_is_refused(front: Front) -> None:
         request = rpc.AuthUserChangePasswordRequest(name="c", hashedPassword=hashed)
         front.call("/etcdserverpb.Auth/UserChangePassword", request, token="hers")
         if refused:
-            text = f"auth: hashedPassword has cost {cost}, and 16 is the most that logins may take"
+            text = f"auth: hashedPassword has cost {cost}, above the maximum of 16"
             assert front.sink.take() == [(5, errors.Code.INVALID_ARGUMENT, text)] and not front.sent
         else:
             assert front.take() == (Op.USER_CHANGE_PASSWORD, ANN, request.SerializeToString())

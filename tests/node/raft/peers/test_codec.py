@@ -111,13 +111,13 @@ APP = Message(MessageType.APP, 1, 2, 5, 4, 10, 9, entries=[(5, 11, 0, b"eleven")
         (0, 14, "type 14"),
         (0, 255, "type 255"),
         (1, 4, "flags"),
-        (2, 200, "context is cut off"),
+        (2, 200, "truncated context"),
         (4, 3, "entries"),
-        (7, 255, "entries are cut off"),
-        (31, 0x40, "impossible"),  # the term's highest byte
+        (7, 255, "truncated entries"),
+        (31, 0x40, "invalid message term or index"),  # the term's highest byte
         (MESSAGE_BYTES + 8, 12, "do not follow entry 10"),
         (MESSAGE_BYTES + ENTRY_BYTES, 4, "do not follow entry 10"),  # the second's term is below the first's
-        (MESSAGE_BYTES + 16, 200, "cut off"),
+        (MESSAGE_BYTES + 16, 200, "truncated"),
         (MESSAGE_BYTES + 20, 4, "type 4"),
     ],
 )
@@ -129,7 +129,7 @@ def test_what_does_not_fit_is_refused(at: int, octet: int, fault: str) -> None:
 
 
 def test_a_batch_without_messages_is_refused() -> None:
-    with pytest.raises(ValueError, match="without messages"):
+    with pytest.raises(ValueError, match="empty message batch"):
         decode(b"")
 
 

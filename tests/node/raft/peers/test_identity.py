@@ -42,22 +42,22 @@ def test_any_version_of_the_same_major_is_taken(version: str) -> None:
 def test_another_cluster_is_refused_with_both_ids() -> None:
     assert refusal(metadata(PeerIdentity(0xC2, 0xB))) == (
         Code.FAILED_PRECONDITION,
-        "member a is of cluster c1, not of cluster c2",
+        "member a belongs to cluster c1, not cluster c2",
     )
 
 
 def test_who_looks_for_another_member_is_told_who_is_here() -> None:
-    assert refusal(metadata(to=0xD)) == (Code.FAILED_PRECONDITION, "here is member a, not member d")
+    assert refusal(metadata(to=0xD)) == (Code.FAILED_PRECONDITION, "this is member a, not member d")
 
 
 def test_a_member_does_not_speak_with_itself() -> None:
-    assert refusal(metadata(PeerIdentity(0xC1, 0xA))) == (Code.FAILED_PRECONDITION, "here is member a itself")
+    assert refusal(metadata(PeerIdentity(0xC1, 0xA))) == (Code.FAILED_PRECONDITION, "member a connected to itself")
 
 
 @pytest.mark.parametrize("version", ["4.0.0", "2.3.8", "", "three"])
 def test_another_major_version_is_refused_with_both_versions(version: str) -> None:
     code, text = refusal(metadata(PeerIdentity(0xC1, 0xB, version)))
-    assert (code, text) == (Code.FAILED_PRECONDITION, f"member a speaks API version 3.7.0, not {version!r}")
+    assert (code, text) == (Code.FAILED_PRECONDITION, f"member a uses API version 3.7.0, not {version!r}")
 
 
 def test_a_removed_member_is_told_so() -> None:
@@ -66,29 +66,29 @@ def test_a_removed_member_is_told_so() -> None:
 
 def test_a_removed_member_of_another_cluster_is_of_another_cluster() -> None:
     _, text = refusal(metadata(PeerIdentity(0xC2, 0xB)), frozenset((0xB,)))
-    assert text == "member a is of cluster c1, not of cluster c2"
+    assert text == "member a belongs to cluster c1, not cluster c2"
 
 
 @pytest.mark.parametrize("name", sorted(THEM.metadata(0xA)))
 def test_nothing_may_be_missing_or_there_twice(name: str) -> None:
     said = metadata()
     del said[name]
-    assert refusal(said) == (Code.INVALID_ARGUMENT, f"a stream between members must have one {name}")
+    assert refusal(said) == (Code.INVALID_ARGUMENT, f"a peer stream must have exactly one {name}")
     said[name] = ("1", "1")
-    assert refusal(said) == (Code.INVALID_ARGUMENT, f"a stream between members must have one {name}")
+    assert refusal(said) == (Code.INVALID_ARGUMENT, f"a peer stream must have exactly one {name}")
 
 
 @pytest.mark.parametrize("value", ["", "0", "xyz", "-1", "+1", "0x1", " 1", "1_0", "1" * 17, "\u0661"])
 def test_an_id_is_hexadecimal_digits(value: str) -> None:
     assert refusal(metadata(cluster=(value,))) == (
         Code.INVALID_ARGUMENT,
-        "kvorum-cluster-id must be an id in hexadecimal",
+        "kvorum-cluster-id must be a hexadecimal ID",
     )
 
 
 def test_what_is_no_text_is_shown_as_what_it_is() -> None:
     _, text = refusal(metadata(PeerIdentity(0xC1, 0xB, "\n\x1b[31m" + "9" * 100)))
-    assert text == r"member a speaks API version 3.7.0, not '\n\x1b[31m" + "9" * 34 + "'"
+    assert text == r"member a uses API version 3.7.0, not '\n\x1b[31m" + "9" * 34 + "'"
 
 
 def test_a_stream_may_say_where_its_sender_listens() -> None:

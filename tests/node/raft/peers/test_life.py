@@ -41,7 +41,7 @@ def test_several_listeners_serve_alike() -> None:
         for url in two.urls:
             one.transport.set_members({2: [url]}, [])
             await until(lambda: one.connected(two))
-        assert {line["url"] for line in one.heard.said("connected to a member")} <= set(two.urls)
+        assert {line["url"] for line in one.heard.said("connected to a peer")} <= set(two.urls)
         await close(one, two)
 
     run(test)
@@ -135,7 +135,7 @@ def test_a_clean_end_is_told_to_the_others_and_leaves_nothing_open() -> None:
         await group(one, two, three)
         await close(three)
         await until(lambda: not one.connected(three) and not two.connected(three))
-        assert one.heard.said("lost the connection to a member")[0]["error"] == "the member stops"
+        assert one.heard.said("lost the connection to a peer")[0]["error"] == "the member is shutting down"
         assert one.connected(two)
         await close(one, two)
         await until(lambda: open_files() == before)

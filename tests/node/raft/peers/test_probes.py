@@ -12,7 +12,7 @@ from kvorum.wire.head import Head
 from kvorum.wire.server_connection import ServerConnection
 from tests.node.raft.peers.members import Place, TestMember, append, close, group, heartbeat, run, until
 
-DIFFER = "the clocks of two members differ"
+DIFFER = "clock drift detected between this member and a peer"
 
 
 def round_trips(member: TestMember) -> int:

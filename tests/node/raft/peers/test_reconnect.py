@@ -28,7 +28,7 @@ def test_a_restarted_member_is_connected_again_though_it_knows_nobody() -> None:
         await close(two)
         await until(lambda: not one.connected(two))
         assert one.heard.unreachable == [2]
-        assert len(one.heard.said("lost the connection to a member")) == 1
+        assert len(one.heard.said("lost the connection to a peer")) == 1
         again = TestMember(2, [Place.tcp(port=port)])
         await again.start()
         await until(lambda: one.connected(again))
@@ -37,7 +37,7 @@ def test_a_restarted_member_is_connected_again_though_it_knows_nobody() -> None:
         await deliver(one, again, 5)
         await close(again)
         await until(lambda: not one.connected(again))
-        for text in ("connected to a member", "lost the connection to a member"):
+        for text in ("connected to a peer", "lost the connection to a peer"):
             assert len(one.heard.said(text)) == 2  # each time, however soon
         await close(one)
 
@@ -55,7 +55,7 @@ def test_a_member_that_reaches_us_is_there(monkeypatch: pytest.MonkeyPatch) -> N
         await one.start()
         gone.sock.close()
         one.transport.set_members({2: [gone.url]}, [])
-        await until(lambda: bool(one.heard.said("cannot connect to a member")))
+        await until(lambda: bool(one.heard.said("cannot connect to a peer")))
         two = TestMember(2, [Place.tcp(port=int(gone.url.rpartition(":")[2]))])
         await two.start()
         two.knows(one)
@@ -78,7 +78,7 @@ def test_several_urls_are_tried_in_turn() -> None:
             await member.start()
         one.transport.set_members({2: [dead.url, *elsewhere.urls, *two.urls]}, [])
         await until(lambda: one.connected(two))
-        assert one.heard.said("connected to a member")[0]["url"] == two.urls[0]
+        assert one.heard.said("connected to a peer")[0]["url"] == two.urls[0]
         await deliver(one, two, 1)
         await close(one, two, elsewhere)
 
@@ -115,8 +115,8 @@ def test_urls_are_corrected_while_an_attempt_waits(monkeypatch: pytest.MonkeyPat
         await one.start()
         await two.start()
         one.transport.set_members({2: ["https://127.0.0.1:1"]}, [])
-        await until(lambda: bool(one.heard.said("cannot connect to a member")))
-        assert "needs certificates" in one.heard.said("cannot connect to a member")[0]["error"]
+        await until(lambda: bool(one.heard.said("cannot connect to a peer")))
+        assert "needs certificates" in one.heard.said("cannot connect to a peer")[0]["error"]
         one.knows(two)
         await until(lambda: one.connected(two))
         await close(one, two)

@@ -2,8 +2,8 @@
 
 from tests.node.raft.peers.members import Place, TestMember, close, group, heartbeat, run, until
 
-REFUSED_HERE = "refused a stream of another member"
-REFUSED_THERE = "a member refuses this one"
+REFUSED_HERE = "rejected a peer stream"
+REFUSED_THERE = "a peer rejected this member"
 
 
 async def refused(one: TestMember, two: TestMember, text: str) -> None:
@@ -24,14 +24,14 @@ async def refused(one: TestMember, two: TestMember, text: str) -> None:
 def test_members_of_two_clusters() -> None:
     async def test() -> None:
         two = TestMember(2, [Place.tcp()], cluster_id=0xC2)
-        await refused(TestMember(1, [Place.tcp()]), two, "member 2 is of cluster c2, not of cluster c1")
+        await refused(TestMember(1, [Place.tcp()]), two, "member 2 belongs to cluster c2, not cluster c1")
 
     run(test)
 
 
 def test_another_member_listens_at_the_url() -> None:
     async def test() -> None:
-        await refused(TestMember(1, [Place.tcp()]), TestMember(3, [Place.tcp()]), "here is member 3, not member 2")
+        await refused(TestMember(1, [Place.tcp()]), TestMember(3, [Place.tcp()]), "this is member 3, not member 2")
 
     run(test)
 
@@ -39,7 +39,7 @@ def test_another_member_listens_at_the_url() -> None:
 def test_members_of_two_major_versions() -> None:
     async def test() -> None:
         two = TestMember(2, [Place.tcp()], version="4.0.0")
-        await refused(TestMember(1, [Place.tcp()]), two, "member 2 speaks API version 4.0.0, not '3.7.0'")
+        await refused(TestMember(1, [Place.tcp()]), two, "member 2 uses API version 4.0.0, not '3.7.0'")
 
     run(test)
 
@@ -103,8 +103,8 @@ def test_only_so_many_unknown_members_are_heard() -> None:
             member.knows(two)
         await until(lambda: all(member.connected(two) for member in crowd[:16]))
         crowd[16].knows(two)
-        await until(lambda: bool(crowd[16].heard.said("cannot connect to a member")))
-        assert crowd[16].heard.said("cannot connect to a member")[0]["error"] == "too many unknown members"
+        await until(lambda: bool(crowd[16].heard.said("cannot connect to a peer")))
+        assert crowd[16].heard.said("cannot connect to a peer")[0]["error"] == "too many unknown members"
         two.knows(known)
         known.knows(two)
         await until(lambda: known.connected(two) and two.connected(known))
@@ -126,8 +126,8 @@ def test_a_new_stream_of_a_member_takes_the_place_of_the_one_before() -> None:
         first.knows(two)
         await until(lambda: first.connected(two))
         second.knows(two)
-        await until(lambda: bool(first.heard.said("lost the connection to a member")))
-        assert first.heard.said("lost the connection to a member")[0]["error"] == "the member has opened another stream"
+        await until(lambda: bool(first.heard.said("lost the connection to a peer")))
+        assert first.heard.said("lost the connection to a peer")[0]["error"] == "the member has opened another stream"
         await close(first, second, two)
 
     run(test)

@@ -13,7 +13,7 @@ from kvorum.node.raft.peers.peer import FORWARD_QUEUE_BYTES, MESSAGES_QUEUE_BYTE
 from tests.node.raft.peers.members import Place, TestMember, append, close, group, heartbeat, run, until
 
 MIB = 1 << 20
-SLOW = "a member does not take what it is sent"
+SLOW = "a peer is not reading its messages"
 
 SOCKETS_BYTES = 8 * MIB
 """What two sockets and the wire's turn may hold beside the queues."""
@@ -145,7 +145,7 @@ def test_a_member_that_stands_still_is_given_up(monkeypatch: pytest.MonkeyPatch)
         since = one.transport.connected_since(2)
         reading(two, False)
         await until(lambda: one.transport.connected_since(2) not in (since, None))  # another connection is read
-        assert "no answer for" in one.heard.said("lost the connection to a member")[0]["error"]
+        assert "no response for" in one.heard.said("lost the connection to a peer")[0]["error"]
         assert 2 in one.heard.unreachable
         one.transport.send([heartbeat(1, 2)])
         await until(lambda: two.heard.messages == [heartbeat(1, 2)])

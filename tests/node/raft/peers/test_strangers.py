@@ -19,7 +19,7 @@ from kvorum.wire.client import Channel
 from tests.fakes import Replies
 from tests.node.raft.peers.members import CLUSTER, Place, TestMember, append, close, group, heartbeat, run, until
 
-NO_MESSAGE = "a member sent what is no message"
+NO_MESSAGE = "received a malformed message from a peer"
 
 
 class OpenedStream(Replies):

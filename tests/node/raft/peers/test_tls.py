@@ -17,7 +17,7 @@ from tests.node.raft.peers.certificates import Authority, Files, settings
 from tests.node.raft.peers.members import Place, TestMember, append, close, group, run, until
 
 REJECTED = "rejected connection on peer endpoint"
-NOT_CONNECTED = "cannot connect to a member"
+NOT_CONNECTED = "cannot connect to a peer"
 
 
 @pytest.fixture(scope="module")

@@ -160,7 +160,7 @@ def test_a_member_that_is_not_known_or_not_there_is_unreachable() -> None:
         one.transport.send([heartbeat(1, 2), heartbeat(1, 2)])
         await until(lambda: one.heard.unreachable == [9, 2])
         assert one.transport.connected_since(2) is None
-        await until(lambda: len(one.heard.said("cannot connect to a member")) == 1)
+        await until(lambda: len(one.heard.said("cannot connect to a peer")) == 1)
         await close(one)
 
     run(test)

@@ -91,7 +91,7 @@ class TestRefused:
     @pytest.mark.parametrize(
         ("message", "code", "text"),
         [
-            (snap(term=TERM - 1), Code.FAILED_PRECONDITION, "of term 4, here is term 5"),
+            (snap(term=TERM - 1), Code.FAILED_PRECONDITION, "term 4, but the current term is 5"),
             (snap(sender=OTHER), Code.INVALID_ARGUMENT, "from 3 to 2 in a stream from 1"),
             (snap(to=OTHER), Code.INVALID_ARGUMENT, "from 1 to 3 in a stream from 1"),
         ],
@@ -105,14 +105,14 @@ class TestRefused:
         assert sender.ended[0] == code
         assert text in sender.ended[1]
         assert receiver.names() == []
-        assert receiver.log.has("refused a snapshot")
+        assert receiver.log.has("rejected a snapshot")
 
     @pytest.mark.parametrize(
         ("metadata", "text"),
         [
-            (PeerIdentity(CLUSTER + 1, LEADER).metadata(FOLLOWER), "is of cluster c1, not of cluster c2"),
-            (PeerIdentity(CLUSTER, LEADER).metadata(OTHER), "here is member 2, not member 3"),
-            (PeerIdentity(CLUSTER, LEADER, "2.0.0").metadata(FOLLOWER), "speaks API version"),
+            (PeerIdentity(CLUSTER + 1, LEADER).metadata(FOLLOWER), "belongs to cluster c1, not cluster c2"),
+            (PeerIdentity(CLUSTER, LEADER).metadata(OTHER), "this is member 2, not member 3"),
+            (PeerIdentity(CLUSTER, LEADER, "2.0.0").metadata(FOLLOWER), "uses API version"),
             (PeerIdentity(CLUSTER, OTHER).metadata(FOLLOWER), REMOVED),
         ],
     )
@@ -139,7 +139,7 @@ class TestRefused:
     def test_a_path_out_of_the_directory(self, receiver: ReceiverUnderTest) -> None:
         sender = SenderUnderTest(receiver)
         sender.say(encode_header(encoded(snap()), (CheckpointFile("../../db/CURRENT", 1, 1),)))
-        assert sender.ended == (Code.INVALID_ARGUMENT, "a snapshot with a file called '../../db/CURRENT'")
+        assert sender.ended == (Code.INVALID_ARGUMENT, "invalid snapshot file name '../../db/CURRENT'")
         assert receiver.names() == []
 
     def test_a_stream_without_a_header(self, receiver: ReceiverUnderTest) -> None:
@@ -152,7 +152,7 @@ class TestRefused:
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), checkpoint))
         sender.say(encode_chunk(FilePosition(1, 0), b"x"))
-        assert sender.ended == (Code.INVALID_ARGUMENT, "data where none was asked for")
+        assert sender.ended == (Code.INVALID_ARGUMENT, "unexpected snapshot data")
         receiver.aside.run()
         assert receiver.names() == []
 
@@ -178,7 +178,7 @@ class TestRefused:
         sender.say(header_of(snap(), checkpoint))
         sender.stream_files(checkpoint, until=1)
         sender.half_close()
-        assert sender.ended == (Code.INVALID_ARGUMENT, "the snapshot ended before its end")
+        assert sender.ended == (Code.INVALID_ARGUMENT, "the snapshot stream closed early")
         assert receiver.names() == []
         assert receiver.received == []
 
@@ -270,7 +270,7 @@ class TestResumed:
         damaged[CHUNK_HEAD_BYTES] = 1
         first.say(bytes(damaged))
         assert first.code == Code.DATA_LOSS
-        assert receiver.log.has("a part of a snapshot is damaged")
+        assert receiver.log.has("received a corrupt snapshot chunk")
         second = SenderUnderTest(receiver)
         second.say(header_of(snap(), checkpoint))
         assert second.place(checkpoint) == FilePosition(1, CHUNK_BYTES)
@@ -315,8 +315,11 @@ class TestResumed:
     @pytest.mark.parametrize(
         ("standing", "ended"),
         [
-            (LogPosition(TERM, INDEX), (Code.OK, "it is not needed any more")),
-            (LogPosition(TERM + 1, 10), (Code.FAILED_PRECONDITION, "the snapshot is of term 5, here is term 6")),
+            (LogPosition(TERM, INDEX), (Code.OK, "it is no longer needed")),
+            (
+                LogPosition(TERM + 1, 10),
+                (Code.FAILED_PRECONDITION, "the snapshot has term 5, but the current term is 6"),
+            ),
         ],
     )
     def test_what_the_core_would_refuse_is_not_waited_for(
@@ -365,7 +368,7 @@ class TestAnother:
         second = SenderUnderTest(receiver, sender=OTHER)
         message = snap(message.snapshot.index if message.snapshot else 0, term=message.term, sender=OTHER)
         second.say(header_of(message, other))
-        assert first.ended == (Code.ABORTED, "another snapshot has come")
+        assert first.ended == (Code.ABORTED, "superseded by another snapshot")
         second.stream_files(other)
         assert receiver.received == [message]
         assert len(receiver.names()) == 1

@@ -37,7 +37,7 @@ class TestDisk:
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), checkpoint))
         free = size_bytes + RESERVE_BYTES - 1
-        text = f"the snapshot has {size_bytes} bytes, and the disk {free} bytes left"
+        text = f"the snapshot needs {size_bytes} bytes, but the disk has {free} bytes left"
         assert sender.ended == (Code.RESOURCE_EXHAUSTED, text)
         assert receiver.names() == []
 
@@ -102,7 +102,7 @@ class TestDisk:
         sender.stream_files(checkpoint)
         assert sender.ended is not None
         assert sender.ended[0] == Code.DATA_LOSS
-        assert sender.ended[1].startswith("CURRENT has the checksum")
+        assert sender.ended[1].startswith("CURRENT has checksum")
         assert receiver.names() == []
         assert receiver.received == []
 
@@ -140,7 +140,7 @@ class TestDisk:
 
         monkeypatch.setattr(places.Files, "remove", fail)
         sender.half_close()
-        assert receiver.log.has("cannot remove a snapshot; the next start will")
+        assert receiver.log.has("cannot remove a snapshot; it will be removed at the next start")
         monkeypatch.undo()
         assert whole(receiver, checkpoint).code == Code.OK
 
@@ -234,4 +234,4 @@ def test_a_decision_does_not_hang_on_its_counts(receiver: ReceiverUnderTest, che
     whole(receiver, checkpoint)
     receiver.receiver.decide(INDEX)
     assert places.decided(str(receiver.snap), places.Files()) == INDEX
-    assert receiver.log.has("cannot give on what was counted of snapshots")
+    assert receiver.log.has("cannot save snapshot metrics")

@@ -152,7 +152,7 @@ def test_a_stream_that_is_cut_is_gone_on_with(tmp_path: Path, checkpoint: Path) 
             assert follower.under_test.received == [snap()]
             again = PEER_SERVER_LIMITS.stream_window_bytes + CHUNK_BYTES
             assert follower.way.passed_bytes < 1.01 * leader.sending.size_bytes + 4 * again
-            assert leader.log.has("the stream of a snapshot broke, trying again")
+            assert leader.log.has("snapshot stream failed, trying again")
 
     run(test)
 
@@ -171,7 +171,7 @@ def test_a_part_that_was_falsified_on_the_way_is_sent_again(tmp_path: Path, chec
             await leader.sending.run()
             assert follower.way.connections == 2
             assert contents(follower.received) == contents(checkpoint)
-            assert follower.under_test.log.has("a part of a snapshot is damaged")
+            assert follower.under_test.log.has("received a corrupt snapshot chunk")
 
     run(test)
 
@@ -181,7 +181,7 @@ def test_a_way_that_always_falsifies_is_given_up(tmp_path: Path, checkpoint: Pat
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             follower.way.alter = lambda data: data.replace(MARK[:16], b"0123456789abcdef")
-            with pytest.raises(SendFailed, match="is damaged"):
+            with pytest.raises(SendFailed, match="is corrupt"):
                 await leader.sending.run()
             assert follower.way.connections == sender_module.DAMAGES_MAX
             assert follower.under_test.received == []
@@ -221,7 +221,7 @@ def test_a_refusal_is_the_last_word(tmp_path: Path, checkpoint: Path) -> None:
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint, snap(term=1))
-            with pytest.raises(SendFailed, match="of term 1, here is term 5"):
+            with pytest.raises(SendFailed, match="term 1, but the current term is 5"):
                 await leader.sending.run()
             assert follower.way.connections == 1
 
@@ -248,7 +248,7 @@ def test_nobody_there_is_given_up_after_a_while(
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             follower.way._to = 1
-            with pytest.raises(SendFailed, match=r"nothing more has arrived for 0\.3 s"):
+            with pytest.raises(SendFailed, match=r"no progress for 0\.3 s"):
                 await leader.sending.run()
             assert follower.way.connections > 1
 
@@ -314,7 +314,7 @@ def test_a_receiver_that_says_nothing_is_not_awaited_for_ever(
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             follower.disk.stop()
-            with pytest.raises(SendFailed, match="the other member takes nothing"):
+            with pytest.raises(SendFailed, match="the peer is not reading"):
                 await leader.sending.run()
 
     run(test)
@@ -325,7 +325,7 @@ def test_a_checkpoint_that_shrinks_is_an_error(tmp_path: Path, checkpoint: Path)
         async with Follower(tmp_path / "follower") as follower:
             leader = Leader(follower, checkpoint)
             os.truncate(checkpoint / "000002.sst", 1000)
-            with pytest.raises(SendFailed, match="has become shorter"):
+            with pytest.raises(SendFailed, match="was truncated"):
                 await leader.sending.run()
 
     run(test)
@@ -420,8 +420,8 @@ def test_a_process_that_is_killed_counts_as_failed_and_the_next_goes_on(
             os.kill(pid, signal.SIGKILL)
             await until(lambda: bool(processes.told))
             assert processes.told == [(FOLLOWER, False)]
-            assert processes.log.has("a process that sent a snapshot was killed")
-            await until(lambda: follower.under_test.log.has("the stream of a snapshot broke"))
+            assert processes.log.has("a snapshot sender process was killed")
+            await until(lambda: follower.under_test.log.has("snapshot stream failed"))
             follower.disk.go_on()
             before = follower.way.passed_bytes
             processes.sending.send(snap(), str(checkpoint))
@@ -500,7 +500,7 @@ def test_more_than_so_many_have_to_wait(tmp_path: Path, checkpoint: Path, monkey
                 processes.sending.send(snap(to=member), str(checkpoint))
             assert len(processes.pids()) == PROCESSES_MAX
             await until(lambda: (10 + PROCESSES_MAX, False) in processes.told)
-            assert processes.log.has("a snapshot has to wait for others")
+            assert processes.log.has("snapshot delayed by other transfers")
             processes.sending.close()
             assert processes.pids() == []
 

@@ -81,30 +81,30 @@ def test_of_a_checkpoint_only_the_database_is_described(tmp_path: Path) -> None:
 )
 def test_a_file_of_another_name_is_refused(name: str) -> None:
     data = encode_header(SNAP, (*FILES, CheckpointFile("X" * len(name.encode()), 1, 1)))
-    with pytest.raises(Malformed, match="with a file called"):
+    with pytest.raises(Malformed, match="invalid snapshot file name"):
         decode_header(data.replace(b"X" * len(name.encode()), name.encode()) if name else data)
 
 
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"", "does not begin with a header"),
-        (b"\2" + encode_header(SNAP, FILES)[1:], "does not begin with a header"),
+        (b"", "does not start with a header"),
+        (b"\2" + encode_header(SNAP, FILES)[1:], "does not start with a header"),
         (encode_header(SNAP, FILES)[:-1], "000004.ss"),
-        (encode_header(SNAP, FILES) + b"x", "not as long"),
-        (encode_header(SNAP, FILES) + bytes(HEADER_MAX_BYTES), "does not begin with a header"),
-        (encode_header(SNAP, FILES)[:-20], "cut off"),
-        (encode_header(SNAP, ()), "of 0 files"),
+        (encode_header(SNAP, FILES) + b"x", "header length"),
+        (encode_header(SNAP, FILES) + bytes(HEADER_MAX_BYTES), "does not start with a header"),
+        (encode_header(SNAP, FILES)[:-20], "truncated"),
+        (encode_header(SNAP, ()), "file count 0"),
         (
             encode_header(SNAP, tuple(CheckpointFile(f"{i}.sst", 0, 0) for i in range(FILES_MAX + 1))),
-            f"of {FILES_MAX + 1} files",
+            f"file count {FILES_MAX + 1}",
         ),
-        (encode_header(SNAP, (*FILES, FILES[0])), "two files of one name"),
-        (encode_header(SNAP, (CheckpointFile("CURRENT", SIZE_MAX_BYTES + 1, 0),)), "impossible size"),
-        (encode_header(b"", FILES), "without messages"),
-        (encode_header(SNAP + SNAP, FILES), "another message"),
-        (encode_header(encoded(Message(MessageType.HEARTBEAT, 2, 1)), FILES), "another message"),
-        (encode_header(encoded(Message(MessageType.SNAP, 2, 1)), FILES), "another message"),
+        (encode_header(SNAP, (*FILES, FILES[0])), "duplicate snapshot file name"),
+        (encode_header(SNAP, (CheckpointFile("CURRENT", SIZE_MAX_BYTES + 1, 0),)), "invalid snapshot size"),
+        (encode_header(b"", FILES), "empty message batch"),
+        (encode_header(SNAP + SNAP, FILES), "unexpected Raft message"),
+        (encode_header(encoded(Message(MessageType.HEARTBEAT, 2, 1)), FILES), "unexpected Raft message"),
+        (encode_header(encoded(Message(MessageType.SNAP, 2, 1)), FILES), "unexpected Raft message"),
     ],
 )
 def test_any_other_header_is_refused(data: bytes, reason: str) -> None:
@@ -147,15 +147,15 @@ def test_a_chunk_arrives_where_it_belongs() -> None:
 @pytest.mark.parametrize(
     ("message", "expected", "reason"),
     [
-        (encode_chunk(FilePosition(0, 0), b"x" * 16), FilePosition(0, 8), "should come"),
-        (encode_chunk(FilePosition(0, 0), b"x" * 16), FilePosition(2, 0), "should come"),
+        (encode_chunk(FilePosition(0, 0), b"x" * 16), FilePosition(0, 8), ", expected"),
+        (encode_chunk(FilePosition(0, 0), b"x" * 16), FilePosition(2, 0), ", expected"),
         (encode_chunk(FilePosition(0, 0), b"x" * 17), FilePosition(0, 0), "beyond the end"),
         (encode_chunk(FilePosition(2, 69_999), b"xy"), FilePosition(2, 69_999), "beyond the end"),
-        (encode_chunk(FilePosition(3, 0), b"x"), FilePosition(3, 0), "should come"),
-        (encode_chunk(FilePosition(0, 0), b""), FilePosition(0, 0), "no chunk"),
-        (encode_chunk(FilePosition(2, 0), bytes(CHUNK_MAX_BYTES + 1)), FilePosition(2, 0), "no chunk"),
-        (b"\3" + encode_chunk(FilePosition(0, 0), b"x")[1:], FilePosition(0, 0), "no chunk"),
-        (b"", FilePosition(0, 0), "no chunk"),
+        (encode_chunk(FilePosition(3, 0), b"x"), FilePosition(3, 0), ", expected"),
+        (encode_chunk(FilePosition(0, 0), b""), FilePosition(0, 0), "malformed snapshot chunk"),
+        (encode_chunk(FilePosition(2, 0), bytes(CHUNK_MAX_BYTES + 1)), FilePosition(2, 0), "malformed snapshot chunk"),
+        (b"\3" + encode_chunk(FilePosition(0, 0), b"x")[1:], FilePosition(0, 0), "malformed snapshot chunk"),
+        (b"", FilePosition(0, 0), "malformed snapshot chunk"),
     ],
 )
 def test_a_chunk_that_is_not_the_next_is_refused(message: bytes, expected: FilePosition, reason: str) -> None:
