@@ -1,1 +1,1 @@
-"""One member: its processes, their links, and how they start."""
+"""The kvorum server (a cluster member): its processes, the links between them, and startup."""

@@ -1,8 +1,7 @@
-"""Pure checks of KV requests: all that can be said of one without any state.
+"""Stateless validation of KV requests.
 
-Front runs them before it proposes; apply relies on them. They are the field rules of the API, in the order in which
-the API reports them: the first rule broken raises `ApiError`. `behaviour.md` rows: P7, R1, R2, RS2, PU1, T1 to T9, T28,
-T29.
+The front validates before proposing, and apply relies on it. Rules are checked in etcd's order; the first violation
+raises `ApiError` (P7, R1, R2, RS2, PU1, T1 to T9, T28, T29).
 """
 
 from bisect import bisect_left, bisect_right
@@ -98,10 +97,10 @@ def _check_operations(request: TxnRequest, max_ops: int) -> None:
 
 
 class _Intervals:
-    """A union of half-open key ranges, kept as disjoint ones in order; an open end is None.
+    """A union of half-open key ranges, stored sorted and disjoint; an unbounded end is None.
 
-    Requests choose how many puts and deletes meet here, so both operations are logarithmic searches: comparing every
-    put with every delete would let one request of 1.5 MiB cost minutes.
+    Both operations use binary search, because the client controls the input: comparing every put with every delete
+    would let one 1.5 MiB request cost minutes.
     """
 
     __slots__ = ("_ends", "_starts")
@@ -132,10 +131,10 @@ class _Intervals:
 
 
 def _check_duplicates(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Intervals]:
-    """Raise DuplicateKey where one list puts a key twice, or puts a key that one of its deletes covers (T6 to T8).
+    """Raises DuplicateKey if one list puts a key twice, or both puts and deletes it (T6 to T8).
 
-    Returns the keys put and the ranges deleted, nested ones included, for the list above. Deletes of a child count
-    only for what stands after it, and then and else of one child never meet.
+    Returns the put keys and deleted ranges, including nested ones, for the parent list. A nested transaction's deletes
+    affect only later operations, and its two branches never conflict.
     """
     puts: set[bytes] = set()
     deletes = _Intervals()
@@ -147,7 +146,7 @@ def _check_duplicates(operations: Iterable[RequestOp]) -> tuple[set[bytes], _Int
                 own_puts.append(operation.request_put.key)
             case "request_delete_range":
                 delete = operation.request_delete_range
-                # One zero byte is an ordinary end here, so "from key" is an inverted range: the API's quirk (T9, Q3).
+                # As in etcd, a zero byte is an ordinary end here, so "from key" is an inverted range (T9, Q3).
                 deletes.add(delete.key, delete.range_end or delete.key + b"\0")
             case "request_txn":
                 children.append(operation.request_txn)
@@ -184,7 +183,7 @@ def is_serializable(request: TxnRequest) -> bool:
 
 
 def has_put(request: TxnRequest) -> bool:
-    """Whether a put stands in either branch, nested ones too: what the NOSPACE alarm refuses (MA13)."""
+    """Whether any branch, including nested ones, contains a put, which NOSPACE rejects (MA13)."""
     for branch in (request.success, request.failure):
         for operation in branch:
             match operation.WhichOneof("request"):

@@ -1,6 +1,6 @@
-"""What a member was told: typed, checked values that every process of it reads.
+"""The member's typed, validated configuration, shared by all its processes.
 
-`kvorum.node.flags.parse` makes a Config. Field names are those of the flags; a duration ends in `_s` and is in seconds.
+`kvorum.node.flags.parse` builds a Config. Fields are named after the flags; durations end in `_s` and are in seconds.
 """
 
 from dataclasses import dataclass, field
@@ -11,21 +11,21 @@ from kvorum.urls import Url
 
 
 class ClusterState(StrEnum):
-    """Whether the first start forms a cluster or joins one."""
+    """--initial-cluster-state: bootstrap a cluster or join one."""
 
     NEW = "new"
     EXISTING = "existing"
 
 
 class CompactionMode(StrEnum):
-    """What the retention of automatic compaction counts."""
+    """--auto-compaction-mode: the unit of the retention."""
 
     PERIODIC = "periodic"
     REVISION = "revision"
 
 
 class MetricsDetail(StrEnum):
-    """`extensive` adds the histograms of gRPC calls."""
+    """--metrics: `extensive` adds gRPC latency histograms."""
 
     BASIC = "basic"
     EXTENSIVE = "extensive"
@@ -40,7 +40,7 @@ class TlsVersion(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AutoCompaction:
-    """Automatic compaction keeps a period's history, or a number of revisions; the other field is 0."""
+    """Auto-compaction retention: either a period or a number of revisions; the other field is 0."""
 
     mode: CompactionMode
     retention_s: float
@@ -59,29 +59,28 @@ class ClientTls:
     key_file: str
     trusted_ca_file: str
     crl_file: str
-    """Revoked certificates, which are not let in; "" is none."""
+    """Certificate revocation list; "" for none."""
     client_cert_auth: bool
     allowed_cns: tuple[str, ...]
-    """Common names that a client's certificate may have; () is any."""
+    """Allowed common names of client certificates; () allows any."""
     allowed_hostnames: tuple[str, ...]
-    """Names or addresses of which such a certificate must hold one; () is any. Only one of the two is given."""
+    """Allowed SANs (host names or IPs); () allows any. Mutually exclusive with `allowed_cns`."""
     min_version: TlsVersion
     max_version: TlsVersion | None
     cipher_suites: tuple[str, ...]
 
     @property
     def requires_client_cert(self) -> bool:
-        """A file of authorities alone asks for certificates too, as the reference does."""
+        """As in etcd, a trusted CA file implies mTLS."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
 
 @dataclass(frozen=True, slots=True)
 class PeerTls:
-    """TLS between members, on the peer listeners and on connections to other members' https URLs.
+    """Peer TLS settings, for the peer listeners and outgoing https connections.
 
-    Files are PEM, "" is none (without `cert_file` no peer listener is https or unixs); `cipher_suites` are OpenSSL's
-    names, () its default. The `client_` files are what this member shows where it connects; they are `cert_file` and
-    `key_file` unless given apart.
+    Files are PEM, "" for none; https and unixs listeners need `cert_file`. `cipher_suites` are OpenSSL names, () for
+    its default. The `client_` files are presented on outgoing connections and default to `cert_file` and `key_file`.
     """
 
     cert_file: str
@@ -90,31 +89,30 @@ class PeerTls:
     client_key_file: str
     trusted_ca_file: str
     crl_file: str
-    """Revoked certificates, which are not let in; "" is none."""
+    """Certificate revocation list; "" for none."""
     client_cert_auth: bool
     allowed_cns: tuple[str, ...]
-    """Common names that the certificate of a member that connects may have; () is any."""
+    """Allowed common names of connecting peers; () allows any."""
     allowed_hostnames: tuple[str, ...]
-    """Names or addresses of which such a certificate must hold one; () is any. Only one of the two is given."""
+    """Allowed SANs (host names or IPs); () allows any. Mutually exclusive with `allowed_cns`."""
     skip_client_san_verification: bool
-    """Do not ask that such a certificate names the address that the connection comes from."""
+    """Do not require a peer's certificate to match its source address."""
     auto: bool
-    """The certificate is one that each member makes itself (--peer-auto-tls): nobody checks another's."""
+    """Certificates are self-signed (--peer-auto-tls) and not verified."""
     min_version: TlsVersion
     max_version: TlsVersion | None
     cipher_suites: tuple[str, ...]
     local_host: str = ""
-    """The address of this machine that connections to other members come from, which may compare it with the
-    certificate; "": the system chooses."""
+    """Source address of outgoing peer connections, which peers may check against the SANs; "": the OS chooses."""
 
     @property
     def requires_client_cert(self) -> bool:
-        """A file of authorities alone asks for certificates too, as the reference does."""
+        """As in etcd, a trusted CA file implies mTLS."""
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
 
 class TokenKind(StrEnum):
-    """What those who log in are given."""
+    """The type of authentication tokens."""
 
     NONE = ""
     SIMPLE = "simple"
@@ -123,11 +121,11 @@ class TokenKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AuthTokens:
-    """--auth-token. The fields after `ttl_s` are those of jwt: its algorithm, and files of which "" is none."""
+    """--auth-token settings. The fields after `ttl_s` are for JWT: the algorithm and key files ("" for none)."""
 
     kind: TokenKind
     ttl_s: float
-    """Of a simple token since its last use, of the other since it was made."""
+    """Counted from the last use for simple tokens, and from issue for JWTs."""
     sign_method: str = ""
     public_key_file: str = ""
     private_key_file: str = ""
@@ -135,17 +133,17 @@ class AuthTokens:
 
 @dataclass(frozen=True, slots=True)
 class Discovery:
-    """Another cluster, at which the members of a new one find each other. Files are PEM, "" is none."""
+    """Settings of the discovery service, through which new members find each other. Files are PEM, "" for none."""
 
     token: str
-    """Names the new cluster there, and makes its members' ids."""
+    """Identifies the new cluster in the service and seeds its member IDs."""
     endpoints: tuple[str, ...]
     dial_timeout_s: float
     request_timeout_s: float
     keepalive_time_s: float | None
     keepalive_timeout_s: float
     insecure_transport: bool
-    """Endpoints without a scheme are spoken to without TLS, unless there are files for it."""
+    """Endpoints without a scheme use plaintext unless TLS files are given."""
     insecure_skip_tls_verify: bool
     cert_file: str
     key_file: str
@@ -156,14 +154,14 @@ class Discovery:
 
 @dataclass(frozen=True, slots=True)
 class Tracing:
-    """Where spans of calls go, and under which names."""
+    """OpenTelemetry tracing settings."""
 
     address: str
     service_name: str
     instance_id: str
-    """"" is none."""
+    """Empty if unset."""
     sampling_rate: int
-    """Calls in a million that are recorded although their callers did not begin a trace."""
+    """Calls sampled per million, among those without a parent trace."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +183,7 @@ class Config:
     initial_cluster: tuple[tuple[str, tuple[Url, ...]], ...]
     """Peer URLs by name; () when the members are found by `discovery_srv` or `discovery`."""
     discovery_srv: str
-    """A DNS domain whose SRV records list the first members; "" is none."""
+    """The DNS domain whose SRV records list the initial members; "" for none."""
     discovery_srv_name: str
     discovery: Discovery | None
     initial_cluster_token: str
@@ -198,12 +196,12 @@ class Config:
     heartbeat_interval_s: float
     election_timeout_s: float
     initial_election_tick_advance: bool
-    """The first election of a member that has not heard of a leader waits for less than an election timeout."""
+    """Shortens the first election timeout after startup."""
     pre_vote: bool
     snapshot_count: int
     snapshot_catchup_entries: int
     max_wals: int
-    """Files of the log that are kept when it is cut; 0 keeps all."""
+    """WAL segments retained after log compaction; 0 retains all."""
     unsafe_no_fsync: bool
 
     quota_backend_bytes: int | None
@@ -220,7 +218,7 @@ class Config:
     """None when no client or metrics listener is https or unixs."""
     peer_tls: PeerTls
     auto_tls: bool
-    """The certificate of `client_tls` is one that the member makes itself, if its file is not there yet."""
+    """The certificate of `client_tls` is self-signed, and generated if its file is missing."""
     self_signed_cert_validity_years: int
     cors: frozenset[str]
     host_whitelist: frozenset[str]
@@ -235,34 +233,34 @@ class Config:
     compaction_sleep_interval_s: float
     watch_progress_notify_interval_s: float
     corrupt_check_time_s: float
-    """Between two comparisons of the members' data; 0: there are none."""
+    """Interval between corruption checks; 0 disables them."""
     compact_hash_check_time_s: float
-    """Likewise of the hashes of compactions, with the gate `CompactHashCheck`."""
+    """Interval between compaction hash checks (feature gate `CompactHashCheck`)."""
     warning_apply_duration_s: float
     warning_unary_request_duration_s: float
     metrics: MetricsDetail
     tracing: Tracing | None
     feature_gates: frozenset[str]
-    """Names of the gates that are on."""
+    """Names of the enabled feature gates."""
 
     log: LogSettings
 
     @property
     def request_timeout_s(self) -> float:
-        """How long a call may wait for its answer: two elections, and some seconds of work."""
+        """The server-side request timeout: two election timeouts plus a few seconds of work."""
         return 5 + 2 * self.election_timeout_s
 
     @property
     def wal_path(self) -> str:
-        """Where the log's segments lie."""
+        """The WAL directory."""
         return self.wal_dir or f"{self.data_dir}/member/wal"
 
     @property
     def snap_path(self) -> str:
-        """Where snapshots lie."""
+        """The snapshot directory."""
         return f"{self.data_dir}/member/snap"
 
     @property
     def db_path(self) -> str:
-        """Where apply's database lies."""
+        """The RocksDB directory."""
         return f"{self.data_dir}/member/db"

@@ -1,7 +1,7 @@
-"""Whether members hold the same data: what their hashes at one revision say (behaviour H8 to H13, MA34 to MA36).
+"""Corruption detection: compares the members' HashKV results at one revision (H8 to H13, MA34 to MA36).
 
-A pure core. Who asks the other members is `node/start/initial_check.py` before a member serves, and
-`node/front/corruption_checks.py` while it leads; what they answer comes from `node/raft/peers/http_routes.py`.
+This module is pure. Peers are queried by `node/start/initial_check.py` at startup and by
+`node/front/corruption_checks.py` on the leader; `node/raft/peers/http_routes.py` serves those queries.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ from kvorum.errors import Status
 from kvorum.telemetry.log import Level
 
 PREFIX: Final = "etcdserver: "
-"""Of the API's errors; members tell each other what follows."""
+"""The prefix of API errors, omitted between peers."""
 
 FUTURE_REVISION: Final = errors.FUTURE_REV.message.removeprefix(PREFIX)
 COMPACTED: Final = errors.COMPACTED.message.removeprefix(PREFIX)
@@ -30,14 +30,14 @@ class StoreHash(NamedTuple):
 
 
 class PeerHash(NamedTuple):
-    """Another member's, and the revision that it has reached."""
+    """A peer's hash and current revision."""
 
     found: StoreHash
     current_revision: int
 
 
 class Finding(StrEnum):
-    """What a comparison finds; the values are the reference's lines in the log."""
+    """The outcome of one comparison. The values are log messages that follow etcd's."""
 
     SAME = "the hashes are equal"
     DIFFERENT = "found different hash values from remote peer"
@@ -49,9 +49,9 @@ class Finding(StrEnum):
 
 
 def compare(own: StoreHash, told: PeerHash | str) -> Finding:
-    """What another member's answer for the revision of `own` means: its hash, or why it gave none.
+    """Compares `own` with a peer's hash, or error, for the same revision.
 
-    Hashes can be compared only where both stores were compacted alike (H10): a compaction takes rows away.
+    Hashes are comparable only at equal compacted revisions, because compaction removes rows (H10).
     """
     if isinstance(told, PeerHash):
         if told.found.hash == own.hash:
@@ -69,7 +69,7 @@ def compare(own: StoreHash, told: PeerHash | str) -> Finding:
 
 
 def as_fields(own_id: int, own: StoreHash, peer_id: int, urls: Sequence[str], told: PeerHash | str) -> dict[str, Any]:
-    """Both sides of a comparison, for its line in the log."""
+    """Both sides of a comparison, as log fields."""
     fields = {
         "local_member_id": f"{own_id:x}",
         "local_member_revision": own.revision,
@@ -89,7 +89,7 @@ def as_fields(own_id: int, own: StoreHash, peer_id: int, urls: Sequence[str], to
 
 
 class LogRecord(NamedTuple):
-    """One line for the log."""
+    """A message to log."""
 
     level: Level
     msg: str
@@ -97,24 +97,24 @@ class LogRecord(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What a comparison of running members comes to."""
+    """The result of a corruption check across running members."""
 
     accused: tuple[int, ...]
-    """CORRUPT is raised for each of these members; 0 stands for the whole cluster, when none can be told apart."""
+    """The members to raise CORRUPT for; 0 means the whole cluster, if the corrupt member cannot be identified."""
     lines: tuple[LogRecord, ...]
     agreed: bool = False
-    """All members were asked, and hold the same."""
+    """All members responded with the same hash."""
 
 
 Told = Mapping[int, PeerHash | str]
-"""What the other members answered, by id."""
+"""Peer responses by member ID."""
 
 
 def compare_now(leader: int, before: PeerHash, told: Told, after: PeerHash) -> Verdict:
-    """A leader's data beside that of the others at one revision (MA35).
+    """The periodic check: compares the leader's hash with its peers' at one revision (MA35).
 
-    `before` is its own hash, at whose revision the others were asked. `after` is its hash again, taken when its store
-    held everything that any of them can have executed by then: so nobody may be ahead of it.
+    Peers were queried at the revision of the leader's hash `before`. `after` is the leader's hash once it had applied
+    everything that a peer could have, so no peer may be ahead of it.
     """
     accused: list[int] = []
     lines: list[LogRecord] = []
@@ -165,10 +165,10 @@ def compare_now(leader: int, before: PeerHash, told: Told, after: PeerHash) -> V
 
 
 def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
-    """The hashes that the members took when they were compacted to one revision (MA36).
+    """Compares the hashes that members computed during one compaction (MA36).
 
-    What the greater half of all members holds is right, and the others are accused. A member that has no such hash, or
-    took it after another compaction, says nothing.
+    Members that differ from the majority of the cluster are corrupt. A member is skipped if it has no such hash or a
+    different previous compaction.
     """
     holders: dict[int, list[int]] = {own.hash: [leader]}
     lines: list[LogRecord] = []
@@ -217,7 +217,7 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
     return Verdict((0,) if majority is None else tuple(accused), tuple(lines))
 
 
-# What travels between members: GET /members/hashkv (H13).
+# Wire format of GET /members/hashkv (H13).
 
 
 def pack_question(revision: int) -> bytes:
@@ -226,7 +226,7 @@ def pack_question(revision: int) -> bytes:
 
 
 def read_question(body: bytes | bytearray) -> int:
-    """The revision that is asked for; 0 is the current one. Raises ValueError."""
+    """Decodes the requested revision (0: current). Raises ValueError."""
     fields = orjson.loads(body)
     revision = fields.get("revision", 0) if isinstance(fields, dict) else None
     if not isinstance(revision, int) or isinstance(revision, bool) or not -(1 << 63) <= revision < 1 << 63:
@@ -235,7 +235,7 @@ def read_question(body: bytes | bytearray) -> int:
 
 
 def pack_answer(told: PeerHash) -> bytes:
-    """The page's body: numbers that are 0 are left out."""
+    """Encodes the response body, omitting zero fields."""
     found = told.found
     numbers = {"hash": found.hash, "compact_revision": found.compact_revision, "hash_revision": found.revision}
     header = {"revision": told.current_revision} if told.current_revision else {}
@@ -243,12 +243,12 @@ def pack_answer(told: PeerHash) -> bytes:
 
 
 def pack_refusal(status: Status) -> str:
-    """What the page says of an error of HashKV."""
+    """The response body for a HashKV error."""
     return status.message.removeprefix(PREFIX)
 
 
 def read_answer(status: int, body: bytes) -> PeerHash | str:
-    """What a member answered: its hash, or why there is none. Raises ValueError for what is no such answer."""
+    """Decodes a peer's hash or error. Raises ValueError for a malformed response."""
     if status != 200:
         return body[:1000].decode("utf-8", "replace").strip() or f"status {status}"
     fields = orjson.loads(body)

@@ -1,11 +1,11 @@
-"""A member's data directory: made, checked, locked.
+"""Creates, checks and locks a member's data directory.
 
-member/wal   segments of the write-ahead log (or --wal-dir)
-member/snap  snapshots
-member/db    the database
-member/lock  locked while any process of the member lives
-member/identity  the ids of member and cluster, decided at the first start (`kvorum.node.identity`)
-member/run   link to the run directory
+member/wal       WAL segments (or --wal-dir)
+member/snap      snapshots
+member/db        the database
+member/lock      locked while any process of the member is running
+member/identity  member and cluster IDs, assigned at bootstrap (`kvorum.node.identity`)
+member/run       link to the run directory
 """
 
 import fcntl
@@ -20,7 +20,7 @@ from kvorum.telemetry.log import Logger
 DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600
 LOCK_TIMEOUT_S: Final = 2.0
-"""A member killed a moment ago holds its lock until the kernel has ended its last process."""
+"""A member that was just killed holds the lock until its last process has exited."""
 
 LOST_AND_FOUND: Final = "lost+found"
 """Created by mkfs at the root of a volume."""
@@ -30,11 +30,11 @@ _OWN: Final = frozenset(("member", "fixtures", LOST_AND_FOUND))
 
 
 class DataDirError(Exception):
-    """The data directory cannot be used; the text says why."""
+    """The data directory is unusable."""
 
 
 def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
-    """Make what is missing, check that it can be written to, and warn of what looks wrong (SL10, SL13, SL14).
+    """Creates missing directories, checks write access and warns of anomalies (SL10, SL13, SL14).
 
     Raises DataDirError.
     """
@@ -45,7 +45,7 @@ def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
         for name in ("member", "member/snap"):
             _make_directory(Path(data_dir) / name)
         _touch_directory(wal_dir or f"{data_dir}/member/wal", log)
-    except PermissionError as error:  # of a look at what lies out of reach
+    except PermissionError as error:  # from stat on an inaccessible path
         raise DataDirError(f"cannot access data directory: {failure('stat', Path(error.filename), error)}") from None
 
 
@@ -86,7 +86,7 @@ def lock(data_dir: str, patience_s: float = LOCK_TIMEOUT_S) -> int:
 
 
 def holds_log(wal_path: str) -> bool:
-    """Whether there is a segment of a log."""
+    """Whether a WAL segment exists."""
     return any(path.suffix == ".wal" for path in _files(wal_path))
 
 
@@ -122,7 +122,7 @@ def _touch_directory(directory: str, log: Logger) -> None:
 
 
 def _make_directory(path: Path) -> None:
-    """Make the directory and those above it that are missing."""
+    """Creates the directory and any missing parents."""
     missing = [parent for parent in (path, *path.parents) if not parent.exists()]
     for directory in reversed(missing):
         try:
@@ -142,5 +142,5 @@ def _warn_of_foreign_files(data_dir: str, log: Logger) -> None:
 
 
 def failure(call: str, path: Path, error: OSError) -> str:
-    """What failed and why, as the other texts of this file say it."""
+    """Formats a failed system call as `call path: reason`."""
     return f"{call} {path}: {(error.strerror or str(error)).lower()}"

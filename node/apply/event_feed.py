@@ -1,8 +1,8 @@
-"""What apply tells watch: events, markers and slices of history, as a stream that never lies about its gaps.
+"""The event stream from the apply process to the watch process: events, markers, gaps and history slices.
 
-Whatever lies between the stream's end and the store's revision when something is sent
-(events withheld for want of credit, executed before anybody wanted them, or without the previous values that are now
-wanted) is announced as a gap, and watch takes it from history. So a missing event is a matter of pace only.
+Revisions between the end of the stream and the store's revision are announced as a gap, which watch fills from history.
+Gaps arise when events are withheld for lack of credit, were executed with no watchers, or lack previous values that are
+now needed. So an event can be delayed, but never lost.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from kvorum.node.links.events import (
 )
 
 MAX_ASKS: Final = 2
-"""Watch has at most one marker and one slice of history under way."""
+"""Watch has at most one marker request and one history request in flight."""
 
 
 class ReadHistory(Protocol):
-    """The store's `history_steps`: whole revisions from `from_revision` on, and the revision they are complete to."""
+    """The signature of `Store.history_steps`: reads whole revisions and returns the last one covered."""
 
     def __call__(
         self,
@@ -49,10 +49,10 @@ class ReadHistory(Protocol):
 
 
 class EventFeed:
-    """The sending end of the EVENTS stream. `wants_events` and `wants_prev` say what the store should report."""
+    """The sender of the EVENTS stream. `wants_events` and `wants_prev` select what the store reports."""
 
     def __init__(self, history: ReadHistory, with_users: Callable[[], bool] = lambda: False) -> None:
-        """`with_users` says whether users are on."""
+        """`with_users` returns whether authentication is enabled."""
         self._history = history
         self._with_users = with_users
         self.wants_events = False
@@ -61,15 +61,15 @@ class EventFeed:
         """Everything up to it was sent, or announced as a gap."""
         self._encoded = 0
         self.pending_bytes = 0
-        """Encoded and not yet taken; take when this passes a mebibyte."""
+        """Bytes encoded since the last `take`; call it when this exceeds 1 MiB."""
         self.gaps = 0
         self._open = False
         self._items: list[bytes] = []
         self._asks: deque[MarkerRequest | HistoryRequest] = deque()
-        self._reading: Iterator[bytes | None] | None = None  # the response to the HistoryAsk, while it is read
+        self._reading: Iterator[bytes | None] | None = None  # the HistoryRequest being served
 
     def on_revisions(self, revisions: list[RevisionChanges], with_prev: bool) -> None:
-        """The events of executed revisions, in order; `with_prev` when previous values were looked up for all."""
+        """Adds the events of executed revisions, in order. `with_prev`: all include their previous values."""
         if not self.wants_events or not self._open or (self.wants_prev and not with_prev):
             return
         items = self._items
@@ -88,13 +88,13 @@ class EventFeed:
         self.pending_bytes += size
 
     def on_ask(self, data: bytes, at: int) -> None:
-        """A WATCH_ASK frame whose payload begins at offset `at` came; `take` answers it."""
+        """Queues the WATCH_ASK payload at offset `at`; `take` responds to it."""
         assert len(self._asks) < MAX_ASKS, "watch has too many asks under way"
         self._asks.append(decode_ask(data, at))
 
     @property
     def asked(self) -> bool:
-        """Whether an ask waits that `take` would answer now, so that the next turn need not wait for anything."""
+        """Whether `take` can serve a request now, so the event loop must not sleep."""
         return self._open and bool(self._asks)
 
     @property
@@ -104,20 +104,19 @@ class EventFeed:
 
     @property
     def sleeps(self) -> bool:
-        """Whether nobody watches, and watch asks nothing: then there is nothing to take."""
+        """Whether the feed is idle: no watchers and no requests."""
         return not self.wants_events and not self._asks
 
     def take(self, is_open: bool, revision: int, compacted: int) -> bytes | None:
-        """The payload of the next EVENTS frame, or None when there is nothing to send.
+        """Returns the payload of the next EVENTS frame, or None if there is nothing to send.
 
-        `is_open` says whether the stream has credit, `revision` and `compacted` are the store's, all of whose
-        events were given to `on_revisions`. At most one slice of history is read per call, so that apply can look
-        after other work between two.
+        `is_open`: the stream has credit. `revision` and `compacted` are the store's, and `on_revisions` must have seen
+        all its events. Reads at most one history slice per call, so that other work is not starved.
         """
         items = self._items
         self._open = is_open
         if not is_open:
-            # what was encoded in the belief that there is credit becomes part of the gap
+            # events encoded before credit ran out become part of the gap
             self._encoded = self.revision
             self.pending_bytes = 0
             items.clear()
@@ -137,7 +136,7 @@ class EventFeed:
                 self._reading = self._reading or self._slice(ask, compacted)
                 item = next(self._reading)
                 if item is None:
-                    asks.append(ask)  # behind any marker, so that new watches need not wait
+                    asks.append(ask)  # after any marker, so that new watches need not wait
                 else:
                     self._reading = None
                     items.append(item)

@@ -1,7 +1,7 @@
-"""What apply may do in the name of leadership, from what raft says and how far the log is applied.
+"""The apply process's view of leadership, derived from raft's notifications and the applied index.
 
-Three things hang on it: from when on clients are served, who keeps the time of leases, and whether linearizable reads
-need raft's word (a sole voter grants them for good, and takes the grant back before anybody else can vote).
+It determines when clients are first served, whether the lessor is primary, and whether linearizable reads need
+ReadIndex. In a single-voter cluster raft grants local reads, and revokes the grant before another member can vote.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from kvorum.node.apply.machine.lessor import Lessor
 
 
 class Leadership:
-    """`term` and `leader` are what raft said last (0: no leader is known); `now` is always monotonic seconds."""
+    """Leadership state. `term` and `leader` (0: unknown) are raft's latest; `now` is monotonic seconds."""
 
     def __init__(self, member_id: int, lessor: Lessor, election_timeout_s: float) -> None:
         self._member_id = member_id
@@ -21,20 +21,20 @@ class Leadership:
         self.term = 0
         self.leader = 0
         self.leads = False
-        """Raft said that this member leads."""
+        """Raft reported that this member is the leader."""
         self.is_primary = False
-        """It has also applied an entry of its term, so the lessor keeps the time."""
+        """The leader has also applied an entry of its term, so its lessor tracks lease expiry."""
         self.granted = False
-        """Whatever this member has applied is all that was acknowledged anywhere."""
+        """This member has applied every acknowledged write, so reads need no ReadIndex."""
         self.serving = False
         self.settled = True
-        """Nothing more changes as entries are applied, until raft says something else."""
+        """Applying more entries changes nothing until raft's next notification."""
         self._catch_up_to = 0
         self._solo = False
         self._valid_until = -inf
 
     def on_leadership(self, term: int, leader: int, catch_up_to: int, solo: bool, now: float) -> bool:
-        """Raft says who leads. Returns whether it took its grant back, and waits to hear that nobody reads on it."""
+        """Handles a leadership notification. Returns whether raft revoked the grant and awaits an acknowledgement."""
         assert term >= self.term, "raft went back to an earlier term"
         returned = self._solo and not solo
         same_reign = term == self.term and leader == self.leader
@@ -53,14 +53,14 @@ class Leadership:
         if solo:
             self.on_confirmed(term, inf, now)
         elif returned and self.leads:
-            # No other member can lead before it has waited for an election timeout, and none has a vote yet.
+            # No other member has a vote yet, and none can become leader within an election timeout.
             self._valid_until = now + self._election_timeout_s
             if self.is_primary:
                 self._lessor.limit_leadership(now, self._valid_until)
         return returned
 
     def on_confirmed(self, term: int, valid_until: float, now: float) -> None:
-        """A quorum confirmed that this member leads, and nobody else can before `valid_until`."""
+        """A quorum confirmed this leader; no other can be elected before `valid_until`."""
         if term != self.term or not self.leads:
             return
         self._valid_until = max(self._valid_until, valid_until)
@@ -70,7 +70,7 @@ class Leadership:
     def on_applied(self, index: int, term: int, now: float) -> None:
         """The store has applied the entry `index`, of `term`. Call it while not `settled`."""
         if term < self.term or not term:
-            return  # of the reign told last nothing is applied yet
+            return  # no entry of the latest term is applied yet
         if self.leads and not self.is_primary:
             self.is_primary = True
             self._lessor.promote(now, self._election_timeout_s, max(self._valid_until, now))

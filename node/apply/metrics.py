@@ -1,4 +1,4 @@
-"""What the apply process counts, for /metrics."""
+"""Prometheus metrics of the apply process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.node.links.stats import Histogram, MetricValues, histogram
 
 
 class ApplyMetrics:
-    """Counts since the process began, in the units of the series."""
+    """Counters and histograms since the process started, in the units of their series."""
 
     def __init__(self) -> None:
         self.puts = 0
@@ -34,7 +34,7 @@ class ApplyMetrics:
         self.hash_rev_s: Histogram = histogram("etcd_mvcc_hash_rev_duration_seconds")
 
     def on_events(self, events: list[Event]) -> None:
-        """What one write changed: 0.2 us for a revision of one put."""
+        """Counts the changes of a write: 0.2 us for a single put."""
         puts = deletes = size = 0
         for _, changes in events:
             for is_delete, _, kv, _ in changes:
@@ -48,7 +48,7 @@ class ApplyMetrics:
         self.put_bytes += size
 
     def on_compacted(self, took_s: float) -> None:
-        """A compaction has ended."""
+        """Records a finished compaction."""
         self.compacted_at = time.time()
         self.compaction_ms.observe(took_s * 1000)
 

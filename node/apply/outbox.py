@@ -1,7 +1,7 @@
-"""Replies on their way to those who asked: one frame per reader and turn, as far as it has granted credit.
+"""Buffers the apply process's replies and sends one frame per front and loop iteration, subject to credit.
 
-What a front has not asked for cannot come here, and it bounds what it asks for; so without credit replies wait, and
-new reads of that front wait unexecuted (`open`), since a read's reply may be large.
+Fronts limit their requests in flight, which bounds the buffer. Without credit, replies wait and that front's new reads
+are not executed (`open`), because their replies may be large.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from kvorum.node.links.link import Outlet
 from kvorum.node.links.requests import MORE, PIECE, REPLY
 
 Reader = int | bytes
-"""Who asked: a front of this member, or by its FORWARD header one of another member, which is reached through raft."""
+"""The requester: a local front, or the FORWARD header of another member's front, reached through raft."""
 
 
 class Outbox:
-    """Packed replies by reader. `outlet(process, kind)` and `send(process, kind, payload)` are the links'."""
+    """Queues of packed replies by reader. `outlet(process, kind)` and `send(process, kind, payload)` use the links."""
 
     def __init__(self, outlet: Callable[[int, int], Outlet], send: Callable[[int, int, bytes], None]) -> None:
         self._outlet = outlet
@@ -27,14 +27,14 @@ class Outbox:
         self._unsent = False
 
     def open(self, reader: Reader) -> bool:
-        """Whether what is read for this reader now can be sent: with any credit left, all that waits is one frame.
+        """Whether replies can be sent to this reader now. Any credit suffices to send the whole queue as one frame.
 
-        Other members' fronts have as much credit as raft takes from them.
+        Remote fronts are limited only by the requests that raft accepts from them.
         """
         return isinstance(reader, bytes) or self._outlet(reader, Kind.REPLIES).open()
 
     def add(self, reader: Reader, replies: list[bytes]) -> None:
-        """Packed replies (`REPLY`) to requests of this reader, in order."""
+        """Queues packed replies (`REPLY`) in order."""
         if not replies:
             return
         self._unsent = True
@@ -44,11 +44,11 @@ class Outbox:
             self._waiting.setdefault(reader, []).extend(replies)
 
     def reply(self, reader: Reader, sequence: int, body: bytes) -> None:
-        """The last answer to a request that succeeded."""
+        """Queues the final reply to a successful request."""
         self.add(reader, [REPLY.pack(sequence, len(body), 0) + body])
 
     def part(self, reader: Reader, sequence: int, body: bytes) -> None:
-        """One message of several; others follow."""
+        """Queues a partial reply; more follow."""
         self.add(reader, [REPLY.pack(sequence, len(body), MORE) + body])
 
     def takes_pieces(self, front: int) -> bool:
@@ -60,12 +60,12 @@ class Outbox:
         self._send(front, Kind.PIECES, PIECE.pack(sequence, size_bytes, at) + piece)
 
     def fail(self, reader: Reader, sequence: int, code: int, text: str) -> None:
-        """A request failed with a gRPC status, or ELSEWHERE."""
+        """Queues a failure: a gRPC status or ELSEWHERE."""
         body = text.encode()
         self.add(reader, [REPLY.pack(sequence, len(body), code) + body])
 
     def flush(self) -> None:
-        """Sends what has credit."""
+        """Sends the queues that have credit."""
         if not self._unsent:
             return
         self._unsent = False

@@ -1,7 +1,7 @@
-"""The apply process of a member: it owns the database, executes what is committed, and answers reads.
+"""The apply process: owns the database, applies committed entries and serves reads.
 
-One turn of its loop takes what the links brought, executes entries and responds (`writes/pipeline.py`), serves reads,
-and sends events. The commit to the store and background work follow only when they are due.
+Each event loop iteration (`turn`) receives frames, applies entries and responds (`writes/pipeline.py`), serves reads
+and sends events. The store commit and background work run only when due.
 """
 
 from __future__ import annotations
@@ -72,26 +72,26 @@ from kvorum.runtime import malloc
 from kvorum.telemetry.log import Logger
 
 TICK_S: Final = 0.5
-"""How often leases, the quota and automatic compaction are looked at; also how long a poll may sleep."""
+"""Interval for checking leases, the quota and auto-compaction; also the maximum poll timeout."""
 
 LONG_READS_TURN_S: Final = 0.001
-"""Slices of long reads run for this long. A write that arrives meanwhile waits for the end of the turn."""
+"""Time per loop iteration for sliced reads. A write that arrives meanwhile has to wait."""
 
 TASK_TIMEOUT_S: Final = 0.01
 
 LOOK_BYTES: Final = 1 << 20
-"""After so many logged bytes the quota and the disk are looked at, without waiting for the tick."""
+"""After this many logged bytes, quota and disk space are checked without waiting for the tick."""
 
 EXPIRY_S: Final = 0.05
-"""How often at most it is looked which leases have expired."""
+"""Minimum interval between lease expiry checks."""
 
 LONGEST_KEEP_ALIVE_WAIT_S: Final = 1.0
-"""Leases expire only when all keep-alives that came were answered, but do not wait longer than this."""
+"""Lease expiry waits for pending keep-alives to be served, but no longer than this."""
 
 PROGRESS_S: Final = 0.1
-"""Raft is told as often how far the log is applied."""
+"""Interval for reporting the applied index to raft."""
 
-# Plain numbers for the kinds that every turn compares: to look up an enum member takes as long as a call.
+# Plain ints for the hot path: an enum member lookup costs as much as a call.
 _READS: Final = int(Kind.READS)
 _ENTRIES: Final = int(Kind.ENTRIES)
 _AHEAD: Final = int(Kind.AHEAD)
@@ -99,13 +99,13 @@ _READ_INDEX: Final = int(Kind.READ_INDEX)
 
 
 class Apply:
-    """The shell around machine, reads and feed, turn by turn.
+    """The event loop body that drives the state machine, reads and event feed.
 
-    Of `child` only the settings and the ids are read; whatever else is outside comes by `links` and `host`.
+    `child` supplies only settings and IDs; all I/O goes through `links` and `host`.
     """
 
     def __init__(self, child: ChildContext, links: Streams, logger: Logger, host: Host) -> None:
-        """Opens the database. Raises Stopped, and CannotOpen unless the disk is full: then it waits."""
+        """Opens the database, waiting while the disk is full. Raises Stopped and CannotOpen."""
         config = self._config = child.config
         self._child = child
         self._links = links
@@ -173,8 +173,8 @@ class Apply:
         logger.info("opened the database", took_s=round(host.now() - started, 3), revision=store.revision)
         self._read_index = self._reads.read_index
         self._serving = False
-        self._members_told = 0  # of the changes that the membership counts
-        self._has_progress = False  # that raft was not told of
+        self._members_told = 0  # the membership's change count when last reported
+        self._has_progress = False  # not yet reported to raft
         self._progress_at = 0.0
         self._writes = WritePipeline(
             self._machine,
@@ -227,7 +227,7 @@ class Apply:
         )
 
     def start(self) -> None:
-        """Says where the store stands, and opens the streams: what follows comes by `turn`."""
+        """Reports the store's position and opens the streams. Call `turn` afterwards."""
         links = self._links
         cursor = self._machine.cursor
         members = self._membership.state().SerializeToString()
@@ -238,7 +238,7 @@ class Apply:
         links.open(Process.RAFT, Kind.REPLIES)
 
     def patience_s(self) -> float:
-        """How long nothing needs to be done unless something arrives."""
+        """The poll timeout: time until work is next due."""
         writes = self._writes
         until = writes.due_at
         if writes.state is AWAITING_WAL_SYNC:
@@ -253,7 +253,7 @@ class Apply:
         return left_s if left_s > 0 else 0
 
     def turn(self, arrivals: Arrivals) -> None:
-        """Handles what has arrived, and what is due."""
+        """Runs one loop iteration: handles received frames and due work."""
         now = self._now()
         self._host.beat(now)
         writes = self._writes
@@ -305,7 +305,7 @@ class Apply:
         return len(arrivals.data) == 1 and not (arrivals.control or self._more_reads or self._more_tasks)
 
     def _after_execution(self) -> float:
-        """Returns the time: new leases count from it, so that a slow execution is never at their expense."""
+        """Returns the current time. New leases start from it, so slow execution never shortens them."""
         now = self._now()
         self._reads.leases.retry()
         if self._members_told != self._membership.changes or not self._store.compaction.idle:
@@ -341,7 +341,7 @@ class Apply:
 
     def _background_due_at(self, now: float) -> float:
         until = min(self._next_tick_at, self._reclaimer.due_at)
-        if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:  # for a thread, or their front
+        if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:  # waiting for a thread or a front
             until = min(until, now + TASK_TIMEOUT_S)
         if (due_at := self._compactor.due_at) is not None:
             until = min(until, due_at)
@@ -395,11 +395,11 @@ class Apply:
         returned = self._leadership.on_leadership(term, leader, catch_up_to, solo, now)
         self._reads.fail(self._read_index.on_leadership(term, leader), errors.LEADER_CHANGED)
         self._reads.leases.retry()
-        if returned:  # what was asked before is answered from a store that held everything then
+        if returned:  # earlier reads arrived under the grant, so the store is current for them
             self._links.send_control(Process.RAFT, Kind.GRANT_RETURNED, GRANT_RETURNED.pack(term))
 
     def _follow_leadership(self, now: float) -> None:
-        """More of the log is applied since raft spoke of leadership."""
+        """Updates the leadership state after applying entries."""
         leadership, machine = self._leadership, self._machine
         leadership.on_applied(machine.applied_index, machine.applied_term, now)
         if not leadership.settled:
@@ -414,7 +414,7 @@ class Apply:
                 self._links.send_control(front, Kind.SERVING, serving)
 
     def _ask_index(self, now: float) -> None:
-        """Asks raft for a read index, if it is time, for what came in this turn, too; gives up what waited too long."""
+        """Sends a ReadIndex request if due, also covering the reads just received, and fails timed-out reads."""
         read_index = self._read_index
         due_at = read_index.due_at
         if due_at is not None and now >= due_at:
@@ -434,7 +434,7 @@ class Apply:
             self._links.send_control(process, Kind.MEMBERS, members)
 
     def _tell_defragmenting(self, is_in_progress: bool) -> None:
-        """The fronts say to load balancers that this member would rather have no calls, if that is wanted (MA19)."""
+        """Has the fronts report NOT_SERVING during defragmentation, if the feature gate is enabled (MA19)."""
         if STOP_ON_DEFRAGMENT in self._config.feature_gates:
             for front in self._fronts:
                 self._links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_in_progress))
@@ -499,14 +499,14 @@ class Apply:
             self._feed.on_revisions(events, with_prev=True)
 
     def _send_events(self) -> None:
-        """Sends watch what is due; one slice of history at most, so that other work gets its turn."""
+        """Sends pending events to watch, with at most one history slice so that other work is not starved."""
         self._feed_events()
         outlet = self._links.outlet(Process.WATCH, Kind.EVENTS)
         payload = self._feed.take(outlet.open(), self._store.revision, self._store.compacted_revision)
         if payload is not None:
             self._links.send(Process.WATCH, Kind.EVENTS, payload)
 
-    # by the clock
+    # timers
 
     def _tick(self, now: float) -> None:
         self._health.tick(now)
@@ -536,7 +536,7 @@ class Apply:
             self._links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
 
     def _on_refused(self, frame: Frame) -> None:
-        """Raft had no room in the log for what apply itself proposed."""
+        """Raft rejected an internal proposal because the WAL's disk is full."""
         self._links.consume(frame.sender, frame.kind, frame.end - frame.start)
         self._own.on_replies(split_replies(frame.data), self._now())
 
@@ -559,7 +559,7 @@ class Apply:
 
 
 def main(child: ChildContext) -> None:
-    """Runs the apply process until the supervisor says stop."""
+    """Runs the apply process until the supervisor stops it."""
     try:
         _run(child)
     except Exception as error:

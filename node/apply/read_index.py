@@ -1,8 +1,8 @@
-"""Linearizable reads: which wait for a read index, and when they may be answered (Raft thesis, section 6.4).
+"""ReadIndex batching for linearizable reads in the apply process (Raft thesis, section 6.4).
 
-Raft is asked at which index the cluster was committed at some moment after the reads came; once the store has applied
-that index, they may be answered from it. One ask at a time is under way, for all reads that came before it left; those
-that come later gather for the next. Values in, values out: the shell sends the asks and executes the reads.
+Apply requests the commit index from raft after the reads arrive, and serves them once that index is applied. One
+request is in flight at a time and covers all reads that arrived before it was sent; later reads wait for the next. This
+module is pure: the caller sends the requests and executes the reads.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from kvorum.node.links.requests import LINEARIZABLE, READ, Op
 from kvorum.pb.rpc_pb2 import RangeRequest
 
 RANGE: Final = int(Op.RANGE)
-"""A plain number: to look the member of the enum up and compare with it takes 0.05 us of every get."""
+"""A plain int: the enum lookup and comparison would add 0.05 us to every get."""
 
 RETRY_S: Final = 0.5
-"""An ask that is not answered for so long is repeated (P13)."""
+"""A ReadIndex request is retried after this long without a response (P13)."""
 
 MAX_WAITING: Final = 200_000
 MAX_WAITING_BYTES: Final = 64 << 20
-"""Bounds on what waits here: frames of reads, and their bytes. What comes beyond is refused."""
+"""Limits on waiting frames and their bytes. Further reads are rejected."""
 
 
 class PendingReads(NamedTuple):
-    """Reads of one reader: the records in `data[at:]`, to be given up at `until`."""
+    """One reader's waiting reads: the records in `data[at:]`, with the deadline `until`."""
 
     reader: Reader
     data: bytes
@@ -37,30 +37,30 @@ class PendingReads(NamedTuple):
 
 
 class ReadIndex:
-    """The reads that wait. `now` is monotonic seconds, `timeout_s` how long a read waits for its index (P13).
+    """The queue of linearizable reads. `now` is monotonic seconds; `timeout_s` limits the wait for an index (P13).
 
-    Once the index is known, a read waits without limit for the store to apply it: that is only a question of time.
+    Once its index is known, a read waits indefinitely, because the store will eventually apply it.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._next: deque[PendingReads] = deque()  # wait for the next ask
-        self._asked: deque[PendingReads] = deque()  # the ask under way is theirs
+        self._next: deque[PendingReads] = deque()  # waiting for the next request
+        self._asked: deque[PendingReads] = deque()  # covered by the request in flight
         self._asked_at = 0.0
         self._asked_under = (0, 0)
-        self._first_number = 1  # of the asks made for them: any of these may be answered
+        self._first_number = 1  # the first request sent for them; a response to it or any retry is valid
         self._last_number = 0
-        self._known: deque[tuple[int, deque[PendingReads]]] = deque()  # with their index, which is not applied yet
+        self._known: deque[tuple[int, deque[PendingReads]]] = deque()  # waiting for their index to be applied
         self._leadership = (0, 0)
         self.waiting = 0
         self.waiting_bytes = 0
         self.slow = 0
-        """Asks that were repeated, however often, and perhaps given up in the end."""
+        """Requests that were retried at least once, including those that timed out."""
         self.failed = 0
-        """Asks whose leader changed before they were answered."""
+        """Requests interrupted by a leader change."""
 
     def add(self, reader: Reader, data: bytes, at: int, now: float) -> bool:
-        """These reads wait for the next ask. False: too much waits already, and they must be refused."""
+        """Queues reads for the next request. Returns False if the queue is full; the caller rejects them."""
         size = len(data) - at
         if self.waiting >= MAX_WAITING or self.waiting_bytes + size > MAX_WAITING_BYTES:
             return False
@@ -70,7 +70,7 @@ class ReadIndex:
         return True
 
     def ask(self, now: float) -> int | None:
-        """The number of an ask that must leave now, if one must. No number is used twice."""
+        """Returns the unique number of a ReadIndex request to send now, if one is due."""
         if self._asked:
             if now - self._asked_at < RETRY_S:
                 return None
@@ -87,14 +87,14 @@ class ReadIndex:
         return self._last_number
 
     def on_index(self, number: int, index: int) -> None:
-        """Raft answered an ask; one whose reads have been given up is answered in vain."""
+        """Handles a ReadIndex response; ignored if its reads have already failed."""
         if self._asked and number >= self._first_number:
             assert number <= self._last_number, "raft answered an ask that was not made"
             self._known.append((index, self._asked))
             self._asked = deque()
 
     def ready(self, applied_index: int) -> deque[PendingReads]:
-        """The reads that may be answered now that the store has applied `applied_index`."""
+        """Returns the reads that can be served at `applied_index`."""
         found: deque[PendingReads] = deque()
         known = self._known
         while known and known[0][0] <= applied_index:
@@ -102,7 +102,7 @@ class ReadIndex:
         return self._taken(found)
 
     def on_leadership(self, term: int, leader: int) -> deque[PendingReads]:
-        """Who leads now; 0: nobody is known to. Returns the reads that fail with `leader changed` (P14)."""
+        """Records the leader (0: unknown). Returns the reads that fail with `leader changed` (P14)."""
         if not leader or (term, leader) == self._leadership:
             return deque()
         self._leadership = (term, leader)
@@ -122,7 +122,7 @@ class ReadIndex:
         return self._taken(found)
 
     def release(self) -> deque[PendingReads]:
-        """All of them, since this member alone decides now."""
+        """Returns all waiting reads, because this member is now the only voter."""
         found = self._asked
         self._asked = deque()
         for _, waiting in self._known:
@@ -134,7 +134,7 @@ class ReadIndex:
 
     @property
     def due_at(self) -> float | None:
-        """When `ask` or `expired` has something to do though nothing comes."""
+        """The next deadline of `ask` or `expired`."""
         if self._asked:
             return min(self._asked_at + RETRY_S, self._asked[0].until)
         return self._next[0].until if self._next else None
@@ -151,9 +151,9 @@ class ReadIndex:
 
 
 def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
-    """The READ records in `data[at:]` that need a read index, and those that do not.
+    """Splits the READ records in `data[at:]` into those that need a read index and those that do not.
 
-    None stands for no record. What comes back begins with `data[:at]`, too; when all records are of one kind it is
+    Each result is None if empty, and otherwise starts with `data[:at]`. If all records are of one kind, the result is
     `data` itself, so the common case copies nothing.
     """
     unpack = READ.unpack_from
@@ -184,10 +184,10 @@ def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
 
 
 def _is_serializable(data: bytes, start: int, end: int) -> bool:
-    """Whether the RangeRequest in `data[start:end]` asks to be read here. One that does not parse needs no index.
+    """Whether the RangeRequest in `data[start:end]` is serializable. A malformed one needs no index either.
 
-    The field is the byte `8` and a one. To find no such byte takes 0.15 us, to find the field after a lone short key
-    0.3 us, parsing 0.6 us.
+    The field is the byte `8` followed by 1. Ruling it out takes 0.15 us, finding it after a single short key 0.3 us,
+    and parsing 0.6 us.
     """
     if data.find(b"8", start, end) < 0:
         return False

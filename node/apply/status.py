@@ -1,4 +1,4 @@
-"""What apply tells of itself: for Status, the health pages and the metrics."""
+"""The apply process's state report, used by the Status RPC, health endpoints and metrics."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def state_of(
     times: ApplyTimer,
     health: StoreHealth,
 ) -> dict[str, Any]:
-    """The answer to a STATE_ASK."""
+    """The response to a STATE_ASK."""
     store, membership = machine.store, machine.membership
     size, in_use = store.sizes()
     quota_bytes = child.config.quota_backend_bytes
-    if quota_bytes is None:  # MA15: told as the flag says it
+    if quota_bytes is None:  # report the flag's value (MA15)
         quota_bytes = -1
     active = machine.alarms.active()
     return {

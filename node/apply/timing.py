@@ -1,6 +1,6 @@
-"""How long apply takes for what it executes and answers: histograms, and a line for what took too long (P20).
+"""Latency histograms and slow request warnings of the apply process (P20).
 
-Puts and short reads are timed by the batch, everything else by itself.
+Puts and short reads are timed per batch, all other requests individually.
 """
 
 from __future__ import annotations
@@ -36,12 +36,11 @@ LOGGED: Final[dict[int, tuple[str, Any]]] = {
     Op.LEASE_REVOKE: ("lease_revoke", LeaseRevokeRequest),
     Op.ALARM: ("alarm", AlarmRequest),
 }
-"""What the log's requests are called in the reference's messages."""
+"""etcd's names for the logged requests."""
 
 
 class CompletedRead(NamedTuple):
-    """A read that was answered: its op, its request, and its reply or the text of its error. Of a large reply it has
-    the end alone, and the size."""
+    """A served read: op, request, and reply or error text. For a large reply, only its tail and size."""
 
     op: int
     request: bytes
@@ -51,9 +50,9 @@ class CompletedRead(NamedTuple):
 
 
 class ApplyTimer:
-    """Is told when things began, and looks at the clock `now` when they end.
+    """The latency recorder. Callers pass start times; it reads `now` on completion.
 
-    `lines` has the limit above which a request is slow; `figures` counts those.
+    `lines` holds the slow request threshold, and the metrics count the requests above it.
     """
 
     def __init__(self, lines: SlowLog, figures: ApplyMetrics, now: Callable[[], float]) -> None:
@@ -64,11 +63,11 @@ class ApplyTimer:
         self._apply_s = Histograms("etcd_server_apply_duration_seconds")
         self._range_s = Histograms("etcd_server_range_duration_seconds")
         self._request_s = Histograms("etcd_server_request_duration_seconds")
-        # what a load of puts and gets needs for each batch
+        # cached, because every batch of puts or gets needs them
         self._put_s = self._apply_s.of(VERSION, REQUEST_TYPES[Op.PUT], SUCCESS[True])
         self._short_range_s = self._range_s.of(SUCCESS[True])
         self._range_request_s = self._request_s.of(REQUEST_TYPES[Op.RANGE], SUCCESS[True])
-        self._apart = 0  # requests of this slice that were timed by themselves
+        self._apart = 0  # individually timed requests in this slice
         self._apart_s = 0.0
 
     def snapshot(self) -> MetricValues:
@@ -79,10 +78,10 @@ class ApplyTimer:
             "etcd_server_request_duration_seconds": self._request_s.snapshot(),
         }
 
-    # what is executed
+    # writes
 
     def apart(self, op: int, handler: Handler) -> Handler:
-        """`handler`, whose requests may each take long and are timed by themselves."""
+        """Wraps `handler` to time each request individually."""
         now = self._now
         histogram = self._apply_s.of(VERSION, REQUEST_TYPES[op], SUCCESS[True]) if op in REQUEST_TYPES else None
 
@@ -102,9 +101,9 @@ class ApplyTimer:
         return execute
 
     def executed(self, took_s: float, requests: int, failed: Mapping[int, int]) -> None:
-        """A slice of the log took so long: so many requests, of which some failed, counted by op.
+        """Records a slice of the log: its duration, request count, and failures by op.
 
-        Without those timed by themselves these are puts, and requests that failed before they did anything.
+        The requests not timed individually are puts, or failed before execution.
         """
         count = requests - self._apart
         left_s = took_s - self._apart_s
@@ -123,13 +122,13 @@ class ApplyTimer:
         if count:
             self._put_s.observe(mean_s, count)
 
-    # what is read
+    # reads
 
     def read_together(self, came_s: float, began_s: float, read: int, txns: int, failed: Mapping[int, int]) -> bool:
-        """So many short reads were answered, some of them transactions, the others ranges; some failed, counted by op.
+        """Records a batch of short reads (ranges and transactions) and its failures by op.
 
-        They came at `came_s`, perhaps waited for a read index, and had their turn from `began_s` on. Returns whether
-        they were slow.
+        They arrived at `came_s` and, after any wait for a read index, started at `began_s`. Returns whether they were
+        slow.
         """
         now = self._now()
         took_s = now - came_s
@@ -150,7 +149,7 @@ class ApplyTimer:
         return True
 
     def read_alone(self, came_s: float, began_s: float, read: CompletedRead) -> None:
-        """A read of several slices has ended."""
+        """Records a completed sliced read."""
         now = self._now()
         self._observe_read(read.op, not read.error, now - came_s, now - began_s, 1)
         if now - came_s > self._limit_s:
@@ -158,7 +157,7 @@ class ApplyTimer:
             self.tell_slow(came_s, (read,))
 
     def tell_slow(self, came_s: float, reads: Iterable[CompletedRead]) -> None:
-        """Writes lines for reads that were slow."""
+        """Logs slow reads."""
         took_s = self._now() - came_s
         for read in reads:
             self._line(took_s, partial(_read_fields, read))
@@ -178,7 +177,7 @@ class ApplyTimer:
 
 
 def _logged(op: int, body: bytes) -> str:
-    """An executed request in the reference's words."""
+    """Formats an applied request as etcd logs it."""
     if op not in LOGGED:
         return Op(op).name.lower()
     name, message = LOGGED[op]

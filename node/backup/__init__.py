@@ -1,1 +1,1 @@
-"""Files in the reference's own format: snapshots and databases, as rows in buckets. Bytes in, rows out, and back."""
+"""Readers and writers for etcd's file formats: bbolt snapshots and databases, and the WAL."""

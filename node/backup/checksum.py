@@ -1,4 +1,4 @@
-"""The SHA-256 at the end of a snapshot. A database that was copied from a member has none."""
+"""Verifies the SHA-256 trailer of a snapshot file. A database copied from a data directory has none."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ _READ_BYTES: Final = 1 << 20
 
 
 def check(descriptor: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
-    """Raises Damaged where the checksum is missing, or is not that of what stands before it.
-
-    `on_read` is told how many bytes were read, piece by piece.
-    """
+    """Raises Damaged if the checksum is missing or wrong. `on_read` receives the size of each chunk read."""
     size = os.fstat(descriptor).st_size
     if not size:
         raise Damaged("the file is empty")

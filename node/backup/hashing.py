@@ -1,4 +1,4 @@
-"""HashKV of a database file: what a member that serves it would answer (H1 to H6)."""
+"""Computes the HashKV of a snapshot file offline, with the same result as a member (H1 to H6)."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _JOINED_BYTES: Final = 1 << 20
 
 
 class NoSuchRevision(Exception):
-    """It is compacted, or still to come; the text is the API's."""
+    """The revision is compacted or in the future. The message matches etcd's."""
 
 
 class FileHash(NamedTuple):
-    """`compacted_revision` is -1 where the store was never compacted."""
+    """A HashKV result. `compacted_revision` is -1 if the store was never compacted."""
 
     hash: int
     revision: int
@@ -27,10 +27,10 @@ class FileHash(NamedTuple):
 
 
 def hash_kv(file: BackupDatabase, revision: int = 0) -> FileHash:
-    """The hash at a revision, 0 for the last. Reads the file twice. Raises NoSuchRevision and Damaged.
+    """The hash at a revision (0: the latest). Reads the file twice. Raises NoSuchRevision and Damaged.
 
-    A row at or below the compacted revision counts when it is its key's last version up to the asked one, and no
-    deletion. If no key at all has such a version, all but deletions at the compacted revision count.
+    A row at or below the compacted revision counts if it is its key's last version up to `revision` and not a
+    tombstone. If no key has such a version, all rows count except tombstones at the compacted revision.
     """
     compacted = compacted_revision(file)
     last = max(1, compacted)
@@ -66,7 +66,7 @@ def hash_kv(file: BackupDatabase, revision: int = 0) -> FileHash:
 
 
 def compacted_revision(file: BackupDatabase) -> int:
-    """The greater of the marks that say how far the store is compacted, -1 without one. Raises Damaged."""
+    """The higher of the file's compaction markers, or -1 if it has none. Raises Damaged."""
     marks = dict(file.rows(b"meta"))
     found = [marks.get(name) for name in (b"scheduledCompactRev", b"finishedCompactRev")]
     if any(value is not None and len(value) != MARK_BYTES for value in found):

@@ -1,7 +1,7 @@
-"""The parts that a database file is made of: its pages, their elements, and the two meta pages at its beginning.
+"""The bbolt file format (version 2) of etcd snapshots: pages, their elements and the two meta pages.
 
-A file is an array of pages. Pages 0 and 1 say where the tree of buckets begins; each bucket is a B+ tree of its own.
-Numbers are little-endian. The format is bbolt's, version 2.
+A file is an array of pages. Pages 0 and 1 point to the root of the bucket tree; each bucket is its own B+ tree.
+Integers are little-endian.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import struct
 from typing import Final, NamedTuple
 
 PAGE_BYTES: Final = 4096
-"""What this package writes; it reads any size that is allowed."""
+"""The page size for writing. Any valid size can be read."""
 PAGE_SIZES: Final = tuple(1024 << power for power in range(15))
 
 BRANCH: Final = 0x01
@@ -18,16 +18,16 @@ LEAF: Final = 0x02
 META: Final = 0x04
 FREELIST: Final = 0x10
 BUCKET: Final = 1
-"""Flag of a leaf's element whose value is a bucket."""
+"""Marks a leaf element whose value is a bucket."""
 
 HEADER: Final = struct.Struct("<QHHI")
-"""id, flags, count of elements, count of further pages that it takes (they have no header)."""
+"""Page ID, flags, element count, number of overflow pages (which have no header)."""
 LEAF_ELEMENT: Final = struct.Struct("<IIII")
-"""flags, distance from this element to its key, length of the key, length of the value behind it."""
+"""Flags, offset from this element to its key, key length, length of the value that follows."""
 BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
-"""Distance from this element to its key, length of the key, page of the child."""
+"""Offset from this element to its key, key length, child page."""
 BUCKET_HEADER: Final = struct.Struct("<QQ")
-"""Page of the bucket's root, 0 where its only page follows here; a sequence that nobody uses."""
+"""The bucket's root page (0: an inline page follows), and an unused sequence number."""
 ELEMENT_BYTES: Final = 16
 KEY_MAX_BYTES: Final = 32768
 VALUE_MAX_BYTES: Final = 2**31 - 2
@@ -40,11 +40,11 @@ META_BYTES: Final = HEADER.size + _META.size + 8
 
 
 class Damaged(ValueError):
-    """A file that is no such database, or not whole. The text says which page is wrong, and how."""
+    """The file is invalid or truncated. The message names the page and the defect."""
 
 
 class Meta(NamedTuple):
-    """What a meta page says. `pages` counts those in use: every page's number is below it."""
+    """The contents of a meta page. `pages` is the high-water mark: every page ID is below it."""
 
     page_bytes: int
     root: int
@@ -62,14 +62,14 @@ def _checksum(data: bytes) -> int:
 
 
 def encode_meta(number: int, meta: Meta) -> bytes:
-    """Page 0 or 1, whole."""
+    """Encodes the whole of page 0 or 1."""
     fields = _META.pack(_MAGIC, _VERSION, meta.page_bytes, 0, meta.root, 0, meta.freelist, meta.pages, meta.transaction)
     page = HEADER.pack(number, META, 0, 0) + fields + _checksum(fields).to_bytes(8, "little")
     return page.ljust(meta.page_bytes, b"\0")
 
 
 def decode_meta(page: bytes) -> Meta | None:
-    """From the first META_BYTES of a page; None where there is no valid one."""
+    """Decodes the first META_BYTES of a page; None if they are invalid."""
     if len(page) < META_BYTES:
         return None
     fields = page[HEADER.size : HEADER.size + _META.size]

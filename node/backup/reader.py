@@ -1,4 +1,4 @@
-"""Reads a database file row by row. Files come from outside: whatever they say is checked before it is followed."""
+"""Reads an etcd snapshot (bbolt) row by row. Files are untrusted, so every reference is validated before use."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from kvorum.node.backup.page import (
 )
 
 _DEPTH_MAX: Final = 64
-"""Pages from a bucket's root to a row; a real tree of the largest size has six."""
+"""Tree depth limit; the largest real tree has six levels."""
 
 
 class BackupDatabase:
-    """An open file. Each bucket is read once, or again after a call of `forget`."""
+    """An open bbolt file. Each bucket can be read once; `forget` allows another pass."""
 
     def __init__(self, descriptor: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
-        """The descriptor stays the caller's; `on_read` is told how many bytes were read, page by page.
+        """The caller retains ownership of the descriptor. `on_read` receives the size of each page read.
 
-        Raises Damaged without a valid beginning, or for a file cut short.
+        Raises Damaged if the file has no valid meta page or is truncated.
         """
         self._descriptor = descriptor
         self._on_read = on_read
@@ -47,22 +47,22 @@ class BackupDatabase:
 
     @property
     def size_bytes(self) -> int:
-        """Of the database; what follows in the file does not belong to it."""
+        """The size of the database, excluding any trailer."""
         return self.meta.pages * self.meta.page_bytes
 
     @property
     def buckets(self) -> tuple[bytes, ...]:
-        """Their names, in order."""
+        """The bucket names, sorted."""
         return tuple(self._buckets)
 
     def forget(self, on_read: Callable[[int], object] | None = None) -> None:
-        """Let buckets be read once more; `on_read` takes the place of the one before."""
+        """Allows the buckets to be read again, with a new `on_read`."""
         self._on_read = on_read or self._on_read
         self._seen = bytearray(self.meta.pages)
         self._buckets = self._read_buckets()
 
     def rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """A bucket's rows by key; none where there is no such bucket. Raises Damaged on the way."""
+        """A bucket's rows in key order; empty if it does not exist. Raises Damaged during iteration."""
         value = self._buckets.get(bucket)
         if value is None:
             return
@@ -81,7 +81,7 @@ class BackupDatabase:
             yield key, row
 
     def unused_pages(self) -> list[int]:
-        """Pages that belong to nothing and are not free either, once every bucket was read."""
+        """Pages that are neither reachable nor free. Valid after all buckets have been read."""
         free = self._free_pages()
         return [page for page in range(2, self.meta.pages) if not self._seen[page] and page not in free]
 
@@ -119,7 +119,7 @@ class BackupDatabase:
                 stack.append(iter(_children(page, number)))
 
     def _page(self, number: int) -> bytes:
-        """A page of a tree with all that it takes."""
+        """Reads a tree page with its overflow pages."""
         page_bytes, pages = self.meta.page_bytes, self.meta.pages
         if not 2 <= number < pages:
             raise Damaged(f"page {number} is beyond the file's {pages} pages")
@@ -143,7 +143,7 @@ class BackupDatabase:
     def _free_pages(self) -> set[int]:
         number = self.meta.freelist
         if number == NO_FREELIST:
-            return set(range(2, self.meta.pages))  # none is written down: what nothing uses is free
+            return set(range(2, self.meta.pages))  # no stored freelist: every unused page is free
         page_bytes = self.meta.page_bytes
         head = os.pread(self._descriptor, page_bytes, number * page_bytes)
         own, flags, count, overflow = HEADER.unpack_from(head) if len(head) == page_bytes else (0, 0, 0, 0)

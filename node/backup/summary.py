@@ -1,4 +1,4 @@
-"""What a database file holds, in five figures, as the reference's tools count them."""
+"""Computes the `snapshot status` summary of a snapshot file, as etcdutl does."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _MARK_BYTES: Final = 17
 
 
 class Summary(NamedTuple):
-    """`hash`: CRC-32C over names, keys and values of all buckets. `keys` live at `revision`, the last one with a
-    row."""
+    """Snapshot status. `hash` is CRC-32C over all bucket names, keys and values; `keys` are live at the last
+    revision."""
 
     hash: int
     revision: int
@@ -26,7 +26,7 @@ class Summary(NamedTuple):
 
 
 def summarize(file: BackupDatabase) -> Summary:
-    """Reads all of the file, and so finds whatever is wrong with its pages: then Damaged is raised."""
+    """Reads the whole file, which validates its pages. Raises Damaged."""
     checksum = google_crc32c.value(b"")
     live: set[bytes] = set()
     last = b""

@@ -1,8 +1,8 @@
-"""Reads the log of a stopped etcd member: the entries that count, in order.
+"""Reads the WAL of a stopped etcd member, for migration.
 
-A log is a row of segments, `<sequence>-<first index>.wal` in hexadecimal. A segment is a row of frames, until one has
-the length 0: 8 bytes of length, a LogRecord, and what fills up to a multiple of 8 bytes. One CRC-32C runs through the
-data of all records. A write that was cut off by a crash may stand at the very end, and counts for nothing.
+The WAL is a series of segments named `<sequence>-<first index>.wal` in hexadecimal. A segment is a series of frames
+ending at length 0; each has an 8-byte length, a LogRecord and padding to a multiple of 8 bytes. One rolling CRC-32C
+covers the data of all records. A torn write at the very end is ignored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvorum.node.backup.page import Damaged
 from kvorum.pb.etcd_log_pb2 import LogEntry, LogRecord, LogSnapshot, LogState
 
 METADATA, ENTRY, STATE, CHECKSUM, SNAPSHOT = range(1, 6)
-"""Types of records. The first says whose log it is."""
+"""Record types. METADATA identifies the WAL's member."""
 
 LENGTH_BYTES: Final = 8
 
@@ -33,14 +33,14 @@ _BUFFER_BYTES: Final = 1 << 20
 
 
 class Torn(NamedTuple):
-    """Where the log ends within a record."""
+    """The location of a torn write at the end of the WAL."""
 
     file: Path
     offset: int
 
 
 class _Place(NamedTuple):
-    """Where the record of an entry lies."""
+    """The location of an entry's record."""
 
     segment: int
     at: int
@@ -48,10 +48,10 @@ class _Place(NamedTuple):
 
 
 class EtcdLog:
-    """What a log says. The data of entries is not kept, but read again when it is asked for."""
+    """An index of etcd's WAL. Entry data is not retained but read again on demand."""
 
     def __init__(self, directory: Path) -> None:
-        """Reads all of it. Raises Damaged, and OSError."""
+        """Scans the whole WAL. Raises Damaged and OSError."""
         self.first_index = 1
         self.last_index = 0
         self.last_term = 0
@@ -67,20 +67,20 @@ class EtcdLog:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is none."""
+        """Whether there is no WAL."""
         return not self._segments
 
     @property
     def snapshot(self) -> int:
-        """The entry of the newest snapshot that counts, 0 for none."""
+        """The index of the newest valid snapshot, or 0."""
         return max((index for index in self._snapshots if index <= self.commit), default=0)
 
     def begins_after(self, index: int) -> bool:
-        """Whether entries between that one and the log's first are missing."""
+        """Whether there is a gap between `index` and the WAL's first entry."""
         return self.last_index > index and self.first_index > index + 1
 
     def entries(self, after_index: int) -> Iterator[LogEntry]:
-        """Those that follow an entry."""
+        """The entries after `after_index`."""
         number = -1
         file: BinaryIO | None = None
         try:
@@ -122,7 +122,7 @@ class EtcdLog:
             at += LENGTH_BYTES + size + filling
 
     def _follows(self, record: LogRecord) -> bool:
-        """Whether the record has the checksum that it must have here."""
+        """Whether the record matches the rolling checksum."""
         if record.type == CHECKSUM:
             follows = self._crc in (0, record.crc)  # segments before the first may have been removed
             self._crc = record.crc
@@ -134,7 +134,7 @@ class EtcdLog:
         if record.type == ENTRY:
             entry = LogEntry.FromString(record.data)
             if self.first_index <= entry.index <= self.first_index + len(self._places):
-                del self._places[entry.index - self.first_index :]  # it replaces them
+                del self._places[entry.index - self.first_index :]  # overwrites the conflicting suffix
             else:
                 self._places.clear()
                 self.first_index = entry.index
@@ -147,7 +147,7 @@ class EtcdLog:
 
 
 def _segments(directory: Path) -> list[Path]:
-    """In order. Raises Damaged where one is missing between others."""
+    """The segments in order. Raises Damaged for a gap in the sequence."""
     found = {int(match[1], 16): path for path in directory.iterdir() if (match := _NAME.fullmatch(path.name))}
     for sequence in sorted(found)[1:]:
         if sequence - 1 not in found:
@@ -163,7 +163,7 @@ def _decode(data: bytes) -> LogRecord | None:
 
 
 def _has_empty_sector(data: bytes, offset: int) -> bool:
-    """Whether a sector of the disk that the data lies on was never written."""
+    """Whether the data spans a disk sector that was never written."""
     at = 0
     while at < len(data):
         end = at + _SECTOR_BYTES - (offset + at) % _SECTOR_BYTES

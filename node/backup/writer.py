@@ -1,4 +1,4 @@
-"""Writes a database file from sorted rows, front to back, in memory that does not grow with their number."""
+"""Writes an etcd snapshot (bbolt) sequentially from sorted rows, in bounded memory."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _EMPTY_BUCKET: Final = BUCKET_HEADER.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)
 
 
 def write_database(file: BinaryIO, buckets: Iterable[tuple[bytes, Iterable[Row]]]) -> int:
-    """Write the buckets, by name in ascending order, each with its rows by key; returns the size in bytes.
+    """Writes buckets sorted by name, each with rows sorted by key; returns the size in bytes.
 
-    `file` is empty and can seek. Raises ValueError for names or keys that do not ascend or are too long.
+    `file` must be empty and seekable. Raises ValueError for unsorted or oversized names and keys.
     """
     pages = _Pages(file)
     top: list[tuple[int, bytes, bytes]] = []
@@ -40,14 +40,14 @@ def write_database(file: BinaryIO, buckets: Iterable[tuple[bytes, Iterable[Row]]
         root = _write_tree(pages, rows)
         top.append((BUCKET, name, _EMPTY_BUCKET if root is None else BUCKET_HEADER.pack(root, 0)))
     root = pages.leaf(top)
-    for number in (0, 1):  # two transactions: where both are valid the greater counts
+    for number in (0, 1):  # two transaction IDs: the higher valid one wins
         file.seek(number * PAGE_BYTES)
         file.write(encode_meta(number, Meta(PAGE_BYTES, root, NO_FREELIST, pages.next, 1 - number)))
     return pages.next * PAGE_BYTES
 
 
 class _Pages:
-    """Pages in the order in which they are finished, behind the two meta pages."""
+    """The page writer, which appends completed pages after the two meta pages."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -85,9 +85,9 @@ class _Pages:
 
 
 class _Level:
-    """The branch page that is being filled at one height of a tree.
+    """The branch page being filled at one level of a tree.
 
-    The last two children always stay behind: a branch page needs two, whatever comes next.
+    The last two children are always held back, because the final branch page needs at least two.
     """
 
     def __init__(self) -> None:

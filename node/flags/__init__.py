@@ -1,7 +1,6 @@
-"""How a member's settings come about: command line, environment, configuration file; their checks.
+"""Parses and validates a member's settings from the command line, environment and configuration file.
 
-`parse` is pure: it is given the arguments, the environment and ways to read files and to learn the machine's address,
-and says what is to be done.
+`parse` is pure: file access and host address lookup are passed in, and it returns the action to take.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -22,14 +21,14 @@ from kvorum.urls import quote
 
 
 class Start(NamedTuple):
-    """A member is to be started: with `config`, after `notes` are logged."""
+    """A parse result: log `notes`, then start a member with `config`."""
 
     config: Config
     notes: tuple[Note, ...]
 
 
 class Exit(NamedTuple):
-    """The process ends: texts for its outputs, `notes` logged as `log` says, then the exit code."""
+    """A parse result: print the output, log `notes` with the `log` settings, and exit with the code."""
 
     code: int
     stdout: str = ""
@@ -44,9 +43,9 @@ def parse(
     read_file: Callable[[str], bytes],
     own_host: Callable[[], str] = default_host,
 ) -> Start | Exit:
-    """Read a member's settings. `argv` begins with the program's name; `read_file` and `own_host` raise OSError.
+    """Parses the settings. `argv` starts with the program name; `read_file` and `own_host` may raise OSError.
 
-    Nothing is raised: everything that can be wrong with the input becomes an Exit (behaviour S1-S36).
+    Never raises: invalid input returns an Exit (S1-S36).
     """
     try:
         line = read_command_line(argv[1:])
@@ -65,7 +64,7 @@ def parse(
         path = line.given.get("config-file", environ.get("ETCD_CONFIG_FILE", ""))
         if path:
             notes.append(Note(Level.INFO, "loading server configuration from file", {"path": path}))
-            from kvorum.node.flags.config_file import read_config_file  # what reads YAML is large
+            from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
 
             given, more = read_config_file(str(path), read_file)
         else:

@@ -1,4 +1,4 @@
-"""--auth-token: `simple`, or `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` (A10, A14)."""
+"""Parses --auth-token: `simple`, or `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=5m` (A10, A14)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _INVALID: Final = "auth: invalid auth options"
 
 
 def read_auth_token(text: str, simple_ttl_s: int, notes: list[Note]) -> AuthTokens:
-    """The flag's value; what is to be logged is added to `notes`. Raises StartFailed."""
+    """Parses the flag and appends warnings to `notes`. Raises StartFailed."""
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:
@@ -48,7 +48,7 @@ def read_auth_token(text: str, simple_ttl_s: int, notes: list[Note]) -> AuthToke
 
 
 def read_bcrypt_cost(cost: int, notes: list[Note]) -> int:
-    """A cost that does not exist is the default, which the log says."""
+    """An invalid cost falls back to the default, with a warning."""
     if cost in COSTS:
         return cost
     fields = {"given_cost": cost, "default_cost": DEFAULT_COST, "min_cost": COSTS[0], "max_cost": COSTS[-1]}

@@ -1,4 +1,4 @@
-"""From values by flag name to a checked Config."""
+"""Builds the member's validated Config from parsed flag values."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -37,7 +37,7 @@ SUGGESTED_QUOTA_MAX_BYTES: Final = 8 * 1024**3
 FRONT_WORKERS_MAX: Final = 64
 PROGRESS_INTERVAL_MIN_S: Final = 0.1
 LEARNERS_MAX: Final = 2**31 - 1
-"""What the log's entries can hold."""
+"""The largest value that a log entry can encode."""
 WITHOUT_TLS: Final = "key and cert files are given but the URL is http or unix; it is served without TLS"
 WITHOUT_CERTIFICATES: Final = "client certificates are required but the URL is http or unix; it accepts any client"
 _HOUR_NS: Final = 3_600_000_000_000
@@ -45,13 +45,13 @@ _NS_PER_S: Final = 1_000_000_000
 
 
 class Values:
-    """The value of every flag: as given, else its default; typed access by kind."""
+    """Typed access to flag values, with defaults for those not set."""
 
     def __init__(self, given: Mapping[str, object]) -> None:
         self.given = given
 
     def _get(self, name: str) -> object:
-        if self.given.get(name, ()) != ():  # an empty list is what the flag is without it
+        if self.given.get(name, ()) != ():  # an empty list means the default
             return self.given[name]
         flag = SETTINGS[name]
         return READERS[flag.kind](flag.default)
@@ -62,7 +62,7 @@ class Values:
         return value
 
     def number(self, name: str) -> int:
-        """An integer; a duration's nanoseconds."""
+        """An integer, or a duration in nanoseconds."""
         value = self._get(name)
         assert isinstance(value, int), name
         return value
@@ -71,7 +71,7 @@ class Values:
         return self.number(name) / _NS_PER_S
 
     def positive(self, name: str) -> int:
-        """A number; what is not above 0 is the flag's default."""
+        """An integer; zero and negative values mean the default."""
         number = self.number(name)
         return number if number > 0 else cast(int, READERS[SETTINGS[name].kind](SETTINGS[name].default))
 
@@ -100,7 +100,7 @@ class Values:
 
 
 def build_log_settings(values: Values) -> LogSettings:
-    """The log's settings alone. Raises CheckFailed."""
+    """Builds only the logging settings. Raises CheckFailed."""
     outputs, level, form = values.texts("log-outputs"), values.text("log-level"), values.text("log-format")
     checks.check_logging(values.text("logger"), outputs, level, form)
     rotates = values.switch("enable-log-rotation")
@@ -109,11 +109,10 @@ def build_log_settings(values: Values) -> LogSettings:
 
 
 def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) -> tuple[Config, list[Note]]:
-    """Check everything, in the reference's order, and make the Config with what is to be logged about it.
+    """Validates the settings in etcd's order; returns the Config and the messages to log.
 
-    `own_host` gives the machine's address, or raises OSError; it is asked if that is to be advertised.
-
-    Raises CheckFailed and StartFailed.
+    `own_host` returns the machine's address or raises OSError; it is called only if that address is advertised. Raises
+    CheckFailed and StartFailed.
     """
     given = values.given
     peers, clients = values.urls("listen-peer-urls"), values.urls("listen-client-urls")
@@ -258,8 +257,8 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
 def _reachable(
     flag: str, advertised: tuple[Url, ...], listen: tuple[Url, ...], own_host: Callable[[], str], notes: list[Note]
 ) -> tuple[Url, ...]:
-    """What is advertised. Where that is the flag's default, and the listener takes connections from everywhere, others
-    would look for the member on their own machine: they are told this machine's address instead."""
+    """The URLs to advertise. With a wildcard listener, the default (localhost) is replaced by this machine's address so
+    that other hosts can connect."""
     if advertised != parse_urls(SETTINGS[flag].default) or listen[0].is_unix or listen[0].address[0] != "0.0.0.0":
         return advertised
     try:
@@ -272,7 +271,7 @@ def _reachable(
 
 
 def _local_host(advertised: tuple[Url, ...], notes: list[Note]) -> str:
-    """The first advertised address that other machines can know; "" if there is none."""
+    """The first advertised address that other machines can use; "" if there is none."""
     for url in advertised:
         host = None if url.is_unix else ip_text(url.address[0])
         if host is not None and not host.startswith("127.") and host not in ("0.0.0.0", "::", "::1"):
@@ -285,7 +284,7 @@ def _local_host(advertised: tuple[Url, ...], notes: list[Note]) -> str:
 
 
 def _peer_tls(values: Values, data_dir: str, ciphers: tuple[str, ...]) -> PeerTls:
-    """Raises StartFailed where files or rules do not fit together."""
+    """Raises StartFailed for inconsistent settings."""
     cert_file, key_file = values.text("peer-cert-file"), values.text("peer-key-file")
     client_cert_file, client_key_file = values.text("peer-client-cert-file"), values.text("peer-client-key-file")
     cns, hostnames = values.texts("peer-cert-allowed-cn"), values.texts("peer-cert-allowed-hostname")
@@ -356,9 +355,9 @@ def _tracing(values: Values) -> Tracing | None:
 
 
 def _auto_compaction(mode: CompactionMode, text: str) -> AutoCompaction:
-    """Read the retention (C12-C14): a bare number counts hours or revisions; anything else is a duration.
+    """Parses the retention (C12-C14): a bare number is hours or revisions, anything else a duration.
 
-    A duration given to the mode `revision` counts its nanoseconds as revisions, as the reference does.
+    As in etcd, revision mode treats a duration's nanoseconds as revisions.
     """
     try:
         count = 0 if not text else parse_int(text) if text.isascii() and text.lstrip("+-").isdigit() else -1

@@ -1,4 +1,4 @@
-"""The checks on a member's settings, in the order and with the texts of the reference (behaviour S16-S36)."""
+"""Validation of a member's settings, with etcd's order and error messages (S16-S36)."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, Never
@@ -19,7 +19,7 @@ SAMPLING_RATE_MAX: Final = 1_000_000
 
 
 class CheckFailed(Exception):
-    """Settings that cannot be: logged as `failed to verify flags`, exit 1 (behaviour S16)."""
+    """Invalid settings: logged as `failed to verify flags`, with exit code 1 (S16)."""
 
 
 def _refuse(text: str) -> Never:
@@ -27,7 +27,7 @@ def _refuse(text: str) -> Never:
 
 
 def check_logging(logger: str, outputs: Sequence[str], level: str, form: str) -> None:
-    """The log's own flags come first: the other failures need it."""
+    """Logging flags are checked first, because other failures need the logger."""
     if logger != "zap":
         _refuse(f"unknown logger option {quote(logger)}")
     if len(outputs) > 1 and DEFAULT in outputs:
@@ -39,14 +39,14 @@ def check_logging(logger: str, outputs: Sequence[str], level: str, form: str) ->
 
 
 def check_bind_urls(urls: Sequence[Url]) -> None:
-    """A listener needs an address of this machine, not a name, except localhost (S21)."""
+    """Listen URLs need an IP address or localhost (S21)."""
     for url in urls:
         if not url.is_unix and url.address[0] != "localhost" and not is_ip(url.address[0]):
             _refuse(f"expected IP in URL for binding ({url})")
 
 
 def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
-    """What is advertised needs a host."""
+    """Advertised URLs need a host."""
     for url in urls:
         if not url.is_unix and not url.address[0]:
             text = quote(",".join(map(str, urls)))
@@ -54,7 +54,7 @@ def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
 
 
 def check_bootstrap(given: Mapping[str, object]) -> None:
-    """At most one way to find the first members (S23, S27)."""
+    """At most one bootstrap method may be set (S23, S27)."""
     ways = [name for name in ("initial-cluster", "discovery-endpoints", "discovery-srv") if given.get(name)]
     if len(ways) > 1:
         _refuse(
@@ -69,7 +69,7 @@ def check_bootstrap(given: Mapping[str, object]) -> None:
 
 
 def check_discovery(endpoints: Sequence[str], files: tuple[str, str], user: tuple[str, str]) -> None:
-    """What is said about the cluster that helps this one to form can be used."""
+    """Validates the discovery service settings."""
     for endpoint in endpoints:
         try:
             parse_endpoint(endpoint)
@@ -82,7 +82,7 @@ def check_discovery(endpoints: Sequence[str], files: tuple[str, str], user: tupl
 
 
 def check_timing(heartbeat_ms: int, election_ms: int) -> None:
-    """The election must be several heartbeats long, and end some day (S18, S19)."""
+    """The election timeout must span several heartbeats and has an upper limit (S18, S19)."""
     if heartbeat_ms == 0:
         _refuse("--heartbeat-interval must be >0 (set to 0ms)")
     if election_ms == 0:
@@ -99,13 +99,13 @@ def check_timing(heartbeat_ms: int, election_ms: int) -> None:
 
 
 def check_advertised(given: Mapping[str, object]) -> None:
-    """Who listens elsewhere must say where clients find it (S20)."""
+    """--listen-client-urls requires --advertise-client-urls (S20)."""
     if "listen-client-urls" in given and "advertise-client-urls" not in given:
         _refuse("--advertise-client-urls is required when --listen-client-urls is set explicitly")
 
 
 def check_sampling_rate(rate: int) -> None:
-    """How many calls of a million leave a trace."""
+    """Validates the trace sampling rate, which is per million."""
     if rate < 0:
         _refuse("distributed tracing configuration is not valid: (tracing sampling rate must be positive)")
     if rate > SAMPLING_RATE_MAX:
@@ -116,19 +116,19 @@ def check_sampling_rate(rate: int) -> None:
 
 
 def check_gates(gates: Mapping[str, bool]) -> None:
-    """Gates that need another one (S28)."""
+    """Checks dependencies between feature gates (S28)."""
     if gates[LEASE_CHECKPOINT_PERSIST] and not gates[LEASE_CHECKPOINT]:
         _refuse("enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint")
 
 
 def check_positive_duration(flag: str, duration_ns: int) -> None:
-    """A time between two checks of nothing would check without end (S29)."""
+    """A zero interval would run the check continuously (S29)."""
     if duration_ns <= 0:
         _refuse(f"--{flag} must be >0 (set to {format_duration(duration_ns)})")
 
 
 def check_tls_versions(least: str, most: str, cipher_suites: Sequence[str]) -> None:
-    """The versions exist and are in order, and suites are chosen only where TLS 1.2 may be spoken (S30)."""
+    """TLS versions must be valid and ordered; cipher suites require TLS 1.2 to be enabled (S30)."""
     for version in (least, most):
         if version not in ("", "TLS1.2", "TLS1.3"):
             _refuse(f"unexpected TLS version {quote(version)}, must be one of: TLS1.2, TLS1.3")
@@ -144,11 +144,11 @@ _NEEDS: Final = {
     "distributed-tracing-": "enable-distributed-tracing",
     "log-rotation-": "enable-log-rotation",
 }
-"""Settings whose names begin so have no effect without that one; the first that fits counts."""
+"""Name prefix -> the setting without which it has no effect. The first match wins."""
 
 
 def without_effect(given: Mapping[str, object]) -> dict[str, str]:
-    """Settings that ask for something else than they are by default, and have no effect without the one they need."""
+    """The non-default settings that have no effect, each with the setting that it lacks."""
     found = {}
     for name, value in given.items():
         needed = next((needed for start, needed in _NEEDS.items() if name.startswith(start)), name)
@@ -160,7 +160,7 @@ def without_effect(given: Mapping[str, object]) -> dict[str, str]:
 
 
 def check_peer_files(files: tuple[str, str], client_files: tuple[str, str]) -> None:
-    """Certificate and key come together. Raises StartFailed."""
+    """Certificate and key must be set together. Raises StartFailed."""
     cert, key = files
     if bool(cert) != bool(key):
         raise StartFailed(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
@@ -168,14 +168,14 @@ def check_peer_files(files: tuple[str, str], client_files: tuple[str, str]) -> N
 
 
 def check_names(cns: Sequence[str], hostnames: Sequence[str]) -> None:
-    """The names of certificates are asked for in one way. Raises StartFailed."""
+    """Allowed CNs and allowed host names are mutually exclusive. Raises StartFailed."""
     if cns and hostnames:
         given = f"cns={quoted(cns)}, hostnames={quoted(hostnames)}"
         raise StartFailed(f"AllowedCNs and AllowedHostnames are mutually exclusive ({given})")
 
 
 def check_client_files(cert: str, key: str) -> None:
-    """Those that a member would show where it connects come together. Raises StartFailed."""
+    """The client certificate and key must be set together. Raises StartFailed."""
     if bool(cert) != bool(key):
         raise StartFailed(
             f"ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, cert: {cert}]"
@@ -183,7 +183,7 @@ def check_client_files(cert: str, key: str) -> None:
 
 
 def check_peer_listeners(peers: Sequence[Url], tls: PeerTls) -> None:
-    """S34 for peer URLs. Raises StartFailed."""
+    """TLS peer URLs need a certificate (S34). Raises StartFailed."""
     for url in peers:
         if url.is_secure and not tls.cert_file:
             raise StartFailed(f"cannot listen on TLS for {url.host}: KeyFile and CertFile are not presented")
@@ -192,7 +192,7 @@ def check_peer_listeners(peers: Sequence[Url], tls: PeerTls) -> None:
 def check_client_listeners(
     clients: Sequence[Url], http_only: Sequence[Url], metrics: Sequence[Url], has_certificate: bool
 ) -> None:
-    """What the listeners need that only shows when they are made (S34, S36). Raises StartFailed."""
+    """Checks for conflicting URLs and for TLS URLs without a certificate (S34, S36). Raises StartFailed."""
     for url in http_only:
         if url in clients:
             raise StartFailed(

@@ -1,7 +1,7 @@
-"""The command line by the rules of the Go flag package (behaviour S10-S15).
+"""Parses the member's command line with the syntax of Go's flag package (S10-S15).
 
-`-x` and `--x` are the same; the value follows `=` or is the next argument; a boolean takes a value only after `=`; the
-first argument that is not a flag, and `--`, end the flags.
+`-x` equals `--x`. A value follows `=` or is the next argument; a boolean takes one only after `=`. Parsing stops at
+`--` or the first non-flag argument.
 """
 
 from collections.abc import Sequence
@@ -14,15 +14,15 @@ from kvorum.urls import quote
 
 
 class UsageError(Exception):
-    """A flag cannot be read: the text goes to standard error with the usage, and the process exits with 2."""
+    """An invalid flag. The message and usage go to stderr, and the exit code is 2."""
 
 
 class HelpRequested(Exception):
-    """`-h` or `--help` was met."""
+    """`-h` or `--help` was given."""
 
 
 class CommandLine(NamedTuple):
-    """`given`: values by flag name; `ignored`: names of ignored flags that were met; `rest`: what is not a flag."""
+    """A parsed command line: values by flag name (`given`), obsolete flags (`ignored`), other arguments (`rest`)."""
 
     given: dict[str, object]
     ignored: tuple[str, ...]
@@ -30,7 +30,7 @@ class CommandLine(NamedTuple):
 
 
 def shown(argv: Sequence[str]) -> list[str]:
-    """A command line without its secrets."""
+    """The command line with secrets redacted."""
     texts: list[str] = []
     hide = False
     for argument in argv:
@@ -46,7 +46,7 @@ def shown(argv: Sequence[str]) -> list[str]:
 
 
 def read_command_line(arguments: Sequence[str]) -> CommandLine:
-    """Read the arguments after the program's name. Raises UsageError and HelpAsked."""
+    """Read the arguments after the program's name. Raises UsageError and HelpRequested."""
     given: dict[str, object] = {}
     ignored: list[str] = []
     place = 0

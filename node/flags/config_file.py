@@ -1,7 +1,7 @@
-"""Settings from a YAML file (behaviour S8, S9): keys are flag names, except in the sections that `file_keys` has.
+"""Reads a member's YAML configuration file (S8, S9). Keys are flag names, except in the sections of `file_keys`.
 
-Durations are whole numbers of nanoseconds, or texts as on the command line. Lists may be YAML lists, or texts with
-commas. The letters of a key may be large or small.
+Durations are integer nanoseconds or strings as on the command line. Lists are YAML lists or comma-separated strings.
+Keys are case-insensitive.
 """
 
 import re
@@ -21,7 +21,7 @@ from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
 _NO_KEYS: Final = frozenset(("discovery-fallback",))
-"""Flags that are no settings of the reference's file. Its documented sample has them all the same."""
+"""Flags that are not keys of etcd's configuration file, although its sample file lists them."""
 
 _SWITCHES: Final = {
     **dict.fromkeys(("y", "yes", "true", "on"), "true"),
@@ -37,7 +37,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
     Raises CheckFailed for a file that cannot be read, a value of the wrong type, or a key that must not be ignored;
     StartFailed for a URL.
     """
-    from kvorum.node.flags.yaml_text import read_yaml  # its library is large, and few members have a file
+    from kvorum.node.flags.yaml_text import read_yaml  # lazy: slow to import and rarely needed
 
     try:
         document = read_yaml(read_file(path))
@@ -64,7 +64,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
             notes.append(Note(Level.WARN, "duplicate key in the configuration file; using the last value", fields))
         given[name] = _read(key, name, value)
-    # Unlike the command line, the file may say where to listen and not where clients find that, and no years.
+    # Unlike the command line, the file may omit the advertised client URLs and the certificate validity.
     given.setdefault("advertise-client-urls", ())
     if given.get("self-signed-cert-validity") == 0:
         del given["self-signed-cert-validity"]
@@ -84,7 +84,7 @@ def _settings(section: Section | None, keys: Keys, place: str = "") -> Iterator[
 
 
 def _asks(value: Value) -> bool:
-    """Whether there is anything but empty values and switches that are off."""
+    """Whether the value contains anything other than empty or false values."""
     if isinstance(value, Section):
         return any(_asks(inner) for _, inner in value.settings)
     if isinstance(value, Sequence):
@@ -122,7 +122,7 @@ def _shown(value: Value) -> str:
 
 
 def _text(kind: ValueKind, value: Value) -> str:
-    """A value as it would stand on the command line. Raises ValueError if its form does not fit the setting."""
+    """Converts a value to command-line syntax. Raises ValueError if its type does not fit the setting."""
     if isinstance(value, Scalar):
         if kind is ValueKind.BOOL:
             return "" if value.quoted else _SWITCHES.get(value.text.lower(), "")
@@ -135,7 +135,7 @@ def _text(kind: ValueKind, value: Value) -> str:
 
 
 def _number(kind: ValueKind, text: str) -> str:
-    """Numbers as YAML has them, `8_000` or `8e9`; one that stands for a duration counts nanoseconds."""
+    """Converts YAML numbers such as `8_000` or `8e9`. Durations are in nanoseconds."""
     if kind not in _NUMBERS and kind is not ValueKind.DURATION:
         return text
     plain = text.replace("_", "")

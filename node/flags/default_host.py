@@ -1,4 +1,4 @@
-"""The address at which others most likely reach this machine: that of its default route."""
+"""Detects the host address that a member advertises by default: the source address of the default route."""
 
 import errno
 import socket
@@ -20,7 +20,7 @@ _NUMBER: Final = struct.Struct("=I")
 
 
 def ask_kernel(what: int) -> bytes:
-    """All IPv4 routes or addresses, as the kernel lists them. Raises OSError."""
+    """Dumps all IPv4 routes or addresses over netlink. Raises OSError."""
     parts = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1.0)
@@ -35,7 +35,7 @@ def ask_kernel(what: int) -> bytes:
 
 
 def default_host(ask: Callable[[int], bytes] = ask_kernel) -> str:
-    """The source address of what leaves by the default route. Nothing is sent. Raises OSError if there is none."""
+    """The source address of the default route. Sends no packets. Raises OSError if there is none."""
     routes: list[tuple[int, dict[int, bytes]]] = []
     for _, body in _messages(ask(ROUTES)):
         if len(body) >= 12 and (*body[:2], body[4], body[7]) == (socket.AF_INET, 0, _TABLE_MAIN, _UNICAST):
@@ -70,5 +70,5 @@ def _attributes(data: bytes) -> dict[int, bytes]:
 
 
 def _aligned(length: int) -> int:
-    """Where what comes after it begins; never at the same place, whatever the length says."""
+    """The aligned length; always positive, so that parsing advances."""
     return max((length + 3) & ~3, 4)

@@ -1,13 +1,13 @@
-"""A configuration file as it was written: values keep their text, so that a name like `1.10` or `on` stays what it is.
+"""The syntax tree of a configuration file. Scalars stay text, so that a name like `1.10` or `on` is preserved.
 
-What a text means is decided by the setting that it is for.
+Each setting's type determines how its text is parsed.
 """
 
 from typing import NamedTuple, TypeAlias
 
 
 class Scalar(NamedTuple):
-    """A single value. One in quotes is a text; any other is what its setting takes it for."""
+    """A single value. Quoted values are strings; others take the type of their setting."""
 
     text: str
     quoted: bool
@@ -20,14 +20,14 @@ class Sequence(NamedTuple):
 
 
 class Section(NamedTuple):
-    """Keys and values in the order of the file; a key may come again."""
+    """A mapping in file order; keys may repeat."""
 
     settings: "tuple[tuple[str, Value], ...]"
 
 
 Value: TypeAlias = Scalar | Sequence | Section | None
-"""None: nothing was written."""
+"""None is an empty value."""
 
 
 class Unreadable(Exception):
-    """The file is no such document; the text names line and cause."""
+    """A syntax error; the message gives the line and cause."""

@@ -1,4 +1,4 @@
-"""Settings from `ETCD_…` variables (behaviour S1-S7)."""
+"""Reads a member's settings from `ETCD_*` environment variables (S1-S7)."""
 
 from collections.abc import Container, Mapping
 from typing import Final
@@ -20,7 +20,7 @@ _SHADOWED: Final = (
 
 
 class Shadowed(Exception):
-    """A variable is set beside its flag: the log's line, of level fatal, is in `note`, and the process exits with 1."""
+    """Both a flag and its environment variable are set. `note` is the fatal log message; the exit code is 1."""
 
     def __init__(self, variable: str) -> None:
         super().__init__(_SHADOWED)
@@ -28,10 +28,10 @@ class Shadowed(Exception):
 
 
 def read_environment(environ: Mapping[str, str], flagged: Container[str]) -> tuple[dict[str, object], list[Note]]:
-    """Values by flag name, and what to log.
+    """Returns values by flag name, and the messages to log.
 
-    `flagged` has the names of the flags on the command line. An empty variable counts as not set, except that beside
-    its flag it is an error too. Raises Shadowed, and CheckFailed for a value that cannot be read.
+    `flagged` names the flags on the command line. An empty variable counts as unset, but still conflicts with its flag.
+    Raises Shadowed, and CheckFailed for an invalid value.
     """
     given: dict[str, object] = {}
     notes: list[Note] = []

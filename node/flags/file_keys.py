@@ -1,9 +1,8 @@
-"""The keys of the configuration file, and what becomes of one that is none (behaviour S8, S9).
+"""The keys of a member's configuration file, and the handling of unknown keys (S8, S9).
 
-A key that nobody knows is ignored with a warning, unless it would decide who may connect or which cluster is formed:
-then the member does not start, since it would be open, or found a cluster of its own, where its operator thinks
-otherwise. Which keys those are is told by their words, the section's name included, or by a spelling that is nearly
-that of such a setting. One that is switched off or left empty asks for nothing.
+An unknown key is ignored with a warning unless it may affect access control or bootstrap. Then startup fails, because
+the member could be left unprotected or form its own cluster. Such keys are recognized by the words in their name and
+section, or by similarity to such a setting. False or empty values are harmless.
 """
 
 import difflib
@@ -15,7 +14,7 @@ from kvorum.node.flags.legacy import OLDER
 from kvorum.node.flags.table import FLAGS
 
 Keys: TypeAlias = "Mapping[str, str | Keys]"
-"""By key in small letters: the name of its setting in the table, or the keys of the section that it is."""
+"""Lower-case key -> its setting name, or the keys of a nested section."""
 
 _CLIENT: Final = {
     "cert-file": "cert-file",
@@ -28,7 +27,7 @@ _CLIENT: Final = {
     "allowed-cn": "client-cert-allowed-cn",
     "allowed-hostname": "client-cert-allowed-hostname",
     "skip-client-san-verification": "client-skip-client-san-verification",
-    # Not in the reference's file:
+    # kvorum extensions:
     "client-cert-allowed-hostname": "client-cert-allowed-hostname",
     "client-crl-file": "client-crl-file",
 }
@@ -43,7 +42,7 @@ _PEER: Final = {
     "allowed-cn": "peer-cert-allowed-cn",
     "allowed-hostname": "peer-cert-allowed-hostname",
     "skip-client-san-verification": "peer-skip-client-san-verification",
-    # Not in the reference's file:
+    # kvorum extensions:
     "cert-allowed-cn": "peer-cert-allowed-cn",
     "cert-allowed-hostname": "peer-cert-allowed-hostname",
     "crl-file": "peer-crl-file",
@@ -69,10 +68,10 @@ _DISCOVERY: Final[Keys] = {
 _IN_SECTIONS: Final = {
     flag: f"{section}.{key}"
     for section, keys in (("client-transport-security", _CLIENT), ("peer-transport-security", _PEER))
-    for key, flag in reversed(keys.items())  # where a flag has two keys, the reference's comes first
+    for key, flag in reversed(keys.items())  # if a flag has two keys, etcd's comes first
 }
 _ELSEWHERE: Final = frozenset((*_IN_SECTIONS, "config-file", "version"))
-"""Flags that are no keys at the top of the file."""
+"""Flags that are not top-level keys."""
 
 KEYS: Final[Keys] = {
     **{name: name for name in (*FLAGS, *OLDER) if name not in _ELSEWHERE},
@@ -87,17 +86,17 @@ _DECIDING: Final = re.compile(
     r"|token|trusted|urls?|verify|verification|whitelist)\b"
 )
 _NEARLY: Final = 0.85
-"""Likeness of two spellings from which on one is taken for the other: a letter or two of most names."""
+"""Similarity threshold for a typo: one or two letters in most names."""
 
 
 def decides(key: str) -> bool:
-    """Whether a key, with its sections as `section.key`, says who may connect or which cluster is formed."""
+    """Whether a key (`section.key`) concerns access control or cluster bootstrap."""
     return _DECIDING.search(key.casefold().replace("_", "-")) is not None
 
 
 def meant(key: str) -> str:
-    """The key that an unknown one stands for: the flag of that name, or of that kind what it is nearly spelt as, in its
-    own section if possible; "" if there is none."""
+    """Suggests a key for an unknown one: that of the flag with this name, or a similar access control or bootstrap key,
+    preferably in the same section; "" if there is none."""
     if key.casefold() in _IN_SECTIONS:
         return _IN_SECTIONS[key.casefold()]
     section, _, name = key.rpartition(".")
@@ -114,7 +113,7 @@ def _letters(key: str) -> str:
 
 
 def _places(keys: Keys, place: str = "") -> Iterator[str]:
-    """Every key with the sections that it lies in; sections too."""
+    """The dotted paths of all keys and sections."""
     for key, known in keys.items():
         yield place + key
         if isinstance(known, Mapping):

@@ -1,4 +1,4 @@
-"""The feature gates (`--feature-gates`, behaviour S28, S48): names, stages, and which turn nothing in kvorum."""
+"""The member's feature gates and the parser for `--feature-gates` (S28, S48)."""
 
 from enum import Enum
 from typing import Final, NamedTuple
@@ -7,14 +7,14 @@ from kvorum.urls import quote
 
 
 class Stage(Enum):
-    """An alpha gate is off unless asked for; a beta gate is on."""
+    """A gate's maturity: alpha gates are disabled by default, beta gates enabled."""
 
     ALPHA = "AllAlpha"
     BETA = "AllBeta"
 
 
 class Gate(NamedTuple):
-    """`inherent`: kvorum works so either way; the gate turns an optimisation inside the reference server."""
+    """A feature gate. `inherent`: it controls an optimisation inside etcd and has no effect in kvorum."""
 
     stage: Stage
     help: str
@@ -54,10 +54,10 @@ _BOOLS: Final = {
 
 
 def parse_gates(text: str) -> dict[str, bool]:
-    """Read `Name=true,Other=false`; returns every gate's state, all defaults with an empty text.
+    """Parses `Name=true,Other=false` and returns the state of every gate, including defaults.
 
-    `AllAlpha` and `AllBeta` turn the gates of a stage that are not named themselves. Raises ValueError with the
-    reason for a gate that does not exist or a value that is not a boolean.
+    `AllAlpha` and `AllBeta` set the gates of their stage that are not named explicitly. Raises ValueError for an
+    unknown gate or a non-boolean value.
     """
     named: dict[str, bool] = {}
     stages: dict[str, bool] = {}

@@ -1,4 +1,4 @@
-"""The texts of `--help`, of a usage error, and of `--version` (behaviour S10, S13, S14)."""
+"""The member's `--help`, usage and `--version` output (S10, S13, S14)."""
 
 import os
 import sys
@@ -42,7 +42,7 @@ _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm",
 
 
 def help_text() -> str:
-    """Usage, rules and all flags by groups."""
+    """Usage, flag syntax, all flags by group, and the feature gates."""
     parts = [USAGE, _RULES]
     for group, flags in GROUPS.items():
         parts.append(f"{group}:\n" + "".join(_flag_text(flag) for flag in flags))
@@ -66,7 +66,7 @@ def _entry(title: str, about: str, *, ignored: bool) -> str:
 
 
 def version_text() -> str:
-    """Four lines that tools read, in the reference's form, and kvorum's own version."""
+    """Four lines in etcd's format, which tools parse, followed by kvorum's version."""
     machine = os.uname().machine
     python = ".".join(map(str, sys.version_info[:3]))
     return (

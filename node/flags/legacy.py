@@ -1,7 +1,6 @@
-"""What etcd 3.5 and 3.6 called settings that have another name today (behaviour S47).
+"""Maps the `--experimental-*` flags of etcd 3.5 and 3.6 to their current names (S47).
 
-Command line, environment and configuration file know these names like any other; `modernise` then puts today's in
-their place.
+The command line, environment and configuration file accept the old names; `modernise` then replaces them.
 """
 
 from collections.abc import Mapping
@@ -35,7 +34,7 @@ RENAMED: Final = (
     "warning-unary-request-duration",
     "watch-progress-notify-interval",
 )
-"""Flags that had the prefix before their name."""
+"""Flags that have dropped the prefix."""
 
 BECAME_GATES: Final = {
     "compact-hash-check-enabled": "CompactHashCheck",
@@ -46,7 +45,7 @@ BECAME_GATES: Final = {
     "stop-grpc-service-on-defrag": "StopGRPCServiceOnDefrag",
     "txn-mode-write-with-shared-buffer": "TxnModeWriteWithSharedBuffer",
 }
-"""Switches that had it, and are feature gates today."""
+"""Boolean flags that have become feature gates."""
 
 OLDER: Final = {
     **{PREFIX + name: SETTINGS[name]._replace(name=PREFIX + name) for name in RENAMED},
@@ -55,9 +54,9 @@ OLDER: Final = {
 
 
 def modernise(given: Mapping[str, object]) -> tuple[dict[str, object], list[Note]]:
-    """The same settings under today's names, and what to log. Where both names are given, today's counts.
+    """Returns the settings under their current names, and warnings. If both names are set, the current one wins.
 
-    A gate that is named by itself counts as well: what differs from its default has been asked for.
+    A feature gate set to a non-default value also wins over its old flag.
     """
     today = {name: value for name, value in given.items() if name not in OLDER}
     notes: list[Note] = []

@@ -1,4 +1,4 @@
-"""How log files are rotated, from the JSON text of --log-rotation-config-json (behaviour SL19)."""
+"""Parses the member's --log-rotation-config-json (SL19)."""
 
 from typing import Final
 
@@ -11,11 +11,11 @@ from kvorum.telemetry.log_rotation import DAY_S, MEGABYTE, Rotation
 _NUMBERS: Final = ("maxsize", "maxage", "maxbackups")
 _SWITCHES: Final = ("localtime", "compress")
 _OF_NO_USE: Final = ("filename",)
-"""Of the library that etcd uses; --log-outputs says it."""
+"""An option of etcd's rotation library; --log-outputs sets the file name."""
 
 
 def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
-    """Read the settings, whose names may have large or small letters. Raises CheckFailed."""
+    """Parses the settings, whose names are case-insensitive. Raises CheckFailed."""
     if all(output in (DEFAULT, STDERR, STDOUT, JOURNAL) for output in outputs):
         raise CheckFailed("--log-outputs requires a single file path when --log-rotate-config-json is defined")
     settings = _settings(text)
@@ -31,7 +31,7 @@ def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
 
 
 def unknown_settings(text: str) -> list[str]:
-    """Names in a text that `read_rotation` has read, of which it knows nothing."""
+    """The unknown keys in a text that `read_rotation` has accepted."""
     return [name for name in _settings(text) if name not in (*_NUMBERS, *_SWITCHES, *_OF_NO_USE)]
 
 

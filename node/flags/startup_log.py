@@ -1,4 +1,4 @@
-"""What start-up has to say in the log before there is one."""
+"""Log messages collected during flag parsing, before the logger exists."""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from kvorum.telemetry.log import Level
 
 
 class Note(NamedTuple):
-    """One line for the log; `fields` has Python names for keys, as `Logger` takes them."""
+    """A deferred log message. The keys of `fields` are Python names, as `Logger` expects."""
 
     level: Level
     msg: str

@@ -1,7 +1,6 @@
-"""Every flag of a member: its name, type, default, group, what kvorum does with it, and one line of help.
+"""The table of member flags: name, type, default, group, support level and help.
 
-One row per flag. Names, types and defaults are the reference's; the environment variable and the key in the
-configuration file follow from the name.
+Names, types and defaults match etcd's. The environment variable and configuration file key derive from the name.
 """
 
 from enum import Enum
@@ -22,11 +21,11 @@ S, B, INT, U, U32, D, URLS, LIST = (
 
 
 class Support(Enum):
-    """What kvorum does with a flag."""
+    """Whether a flag has an effect in kvorum."""
 
     SUPPORTED = "supported"
     NO_MEANING = "no meaning"
-    """Turns something inside the reference server that kvorum has not: accepted with a warning."""
+    """Configures an etcd internal that kvorum lacks; accepted with a warning."""
 
 
 YES, NO_MEANING = Support.SUPPORTED, Support.NO_MEANING
@@ -366,12 +365,12 @@ FILE_ONLY: Final = (
     Flag("client-cert-allowed-cn", LIST, "", YES, "Accept only client certificates with one of these common names."),
     Flag("client-skip-client-san-verification", B, "false", YES, "Client addresses are never checked against SANs."),
 )
-"""What the configuration file can set and no flag can."""
+"""Settings available only in the configuration file."""
 
 SETTINGS: Final = FLAGS | {setting.name: setting for setting in FILE_ONLY}
 
 SECRETS: Final = frozenset(("discovery-password", "discovery-user"))
-"""Settings whose values no log shows; a user may come with a password."""
+"""Settings redacted from logs. The user may be given as user:password."""
 
 HIDDEN: Final = "***"
 
@@ -395,4 +394,4 @@ IGNORED: Final = {
         "vv",
     )
 }
-"""Flags of long ago, accepted and ignored (behaviour S44); they take no argument of their own."""
+"""Obsolete flags, accepted and ignored (S44). They take no separate argument."""

@@ -1,6 +1,6 @@
-"""The values that flags take, read as the Go flag package and the reference read them.
+"""Parsers for the values of member flags, compatible with Go's flag package and etcd.
 
-Each reader takes the text given and returns the value, or raises ValueError with the reason as users see it.
+Each takes the text and returns the value, or raises ValueError with a user-facing reason.
 """
 
 import re
@@ -17,7 +17,7 @@ OUT_OF_RANGE: Final = "value out of range"
 _TRUE: Final = frozenset(("1", "t", "T", "true", "TRUE", "True"))
 _FALSE: Final = frozenset(("0", "f", "F", "false", "FALSE", "False"))
 
-# Go's strconv with base 0: the prefix gives the base, and underscores may stand between digits only beside a prefix.
+# Go's strconv with base 0: the prefix selects the base, and underscores are allowed only with a prefix.
 _INTEGER: Final = re.compile(
     r"([+-]?)(?:0[xX](_?[0-9a-fA-F]+(?:_[0-9a-fA-F]+)*)|0[bB](_?[01]+(?:_[01]+)*)"
     r"|0[oO]?(_?[0-7]+(?:_[0-7]+)*)|(0|[1-9][0-9]*(?:_[0-9]+)*))"
@@ -64,17 +64,17 @@ def _parse_integer(text: str, least: int, most: int) -> int:
 
 
 def parse_int(text: str) -> int:
-    """A signed integer of 64 bits."""
+    """Parses a signed 64-bit integer."""
     return _parse_integer(text, -(2**63), 2**63 - 1)
 
 
 def parse_uint(text: str) -> int:
-    """An unsigned integer of 64 bits."""
+    """Parses an unsigned 64-bit integer."""
     return _parse_integer(text, 0, 2**64 - 1)
 
 
 def parse_uint32(text: str) -> int:
-    """An unsigned integer of 32 bits, decimal; its errors are worded as the reference's own flag type does."""
+    """Parses an unsigned 32-bit decimal integer, with etcd's error messages."""
     if re.fullmatch("[0-9]+", text) is None:
         raise ValueError(f'strconv.ParseUint: parsing "{text}": invalid syntax')
     if len(text) > 100 or int(text) > 2**32 - 1:
@@ -99,4 +99,4 @@ READERS: Final[dict[ValueKind, Callable[[str], object]]] = {
     ValueKind.GATES: parse_gates,
     ValueKind.IGNORED: str,
 }
-"""How each kind is read; a duration's value is in nanoseconds."""
+"""The parser for each kind. Durations are in nanoseconds."""

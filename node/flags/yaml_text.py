@@ -1,6 +1,6 @@
-"""From the bytes of a YAML file to a document of texts.
+"""Parses a YAML configuration file into the syntax tree of `document.py`.
 
-The library takes 18 ms and 2 MiB to load: only those who have a file import this module.
+Import it lazily: the YAML library costs 18 ms and 2 MiB.
 """
 
 import codecs
@@ -48,7 +48,7 @@ def read_yaml(data: bytes) -> Value:
 
 
 class _Loader(SafeLoader):
-    """Takes a tab for a blank between the parts of a line, as YAML allows. Indentation needs spaces."""
+    """A YAML loader that accepts tabs between tokens, as the specification allows. Indentation needs spaces."""
 
     def scan_to_next_token(self) -> None:
         super().scan_to_next_token()
@@ -58,7 +58,7 @@ class _Loader(SafeLoader):
 
 
 def _decoded(data: bytes) -> str:
-    """By the byte order mark; without one it is UTF-16 if a zero byte stands beside the first character, else UTF-8."""
+    """Decodes by byte order mark. Without one: UTF-16 if the first character has a zero byte, else UTF-8."""
     pair = data[:2]
     unmarked = "utf-16-le" if pair[1:] == b"\0" else "utf-16-be" if pair[:1] == b"\0" else "utf-8"
     mark, encoding = next((found for found in _ENCODINGS if data.startswith(found[0])), (b"", unmarked))
@@ -78,7 +78,7 @@ def _reason(error: MarkedYAMLError, text: str) -> str:
     if "'\\t'" in problem:
         problem += "; indent with spaces, not tabs"
     before, blank, _ = text.partition(_NO_BREAK_SPACE)
-    if blank:  # copied from a page, it looks like a space and is none
+    if blank:  # often pasted from a web page, and looks like a space
         problem += f"; there is a no-break space on line {before.count(chr(10)) + 1}"
     return line + problem
 
@@ -95,7 +95,7 @@ def _value(node: Node | None) -> Value:
 
 
 def _settings(node: MappingNode) -> tuple[tuple[str, Value], ...]:
-    """The settings of a map; those that it takes from others (`<<`) come first, unless it has them itself."""
+    """The entries of a mapping. Merged entries (`<<`) come first, unless overridden."""
     own: list[tuple[str, Value]] = []
     merged: dict[str, Value] = {}
     for key, value in node.value:

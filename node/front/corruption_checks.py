@@ -1,7 +1,7 @@
-"""The leader compares its data with the other members' now and then, and accuses whoever differs (MA34 to MA36).
+"""Periodic corruption checks: the leader compares hashes with its peers and raises CORRUPT (MA34 to MA36).
 
-The first front does it, since it can ask everybody: apply for this member's hashes, the other members for theirs on
-their peer URLs, and raft to log the alarm. What the answers mean is decided in `node/corruption.py`.
+They run in the first front, which can query apply for local hashes, query the peer URLs, and propose the alarm.
+`node/corruption.py` evaluates the results.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from kvorum.timers import CallLater
 
 
 class StoreHashes(Protocol):
-    """Where hashes come from. Each `done` is called once, at once or in a later turn of the loop."""
+    """The source of local and peer hashes. Each `done` is called once, possibly synchronously."""
 
     def own(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
-        """This member's at its revision. `is_current`: that holds all that was executed anywhere until now."""
+        """Fetches this member's current hash. With `is_current`, the read is linearizable."""
 
     def of_compactions(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
-        """Those that this member took when it was compacted."""
+        """Fetches this member's compaction hashes."""
 
     def others(self, revision: int, done: Callable[[Told], None]) -> None:
-        """Those of all other members at a revision."""
+        """Fetches all peers' hashes at a revision."""
 
 
 class CorruptionChecker:
-    """Both kinds of comparison, each one at a time, while this member leads. `accuse` raises CORRUPT for a member."""
+    """The leader's periodic and compaction hash checks, one of each at a time. `accuse` raises CORRUPT."""
 
     def __init__(self, member: Member, hashes: StoreHashes, accuse: Callable[[int], None], logger: Logger) -> None:
         self._member = member
@@ -48,9 +48,9 @@ class CorruptionChecker:
         self._accuse = accuse
         self._logger = logger
         self._compares_now = False
-        self._left: list[StoreHash] | None = None  # hashes of compactions still to be compared; None: it is not time
+        self._left: list[StoreHash] | None = None  # compaction hashes still to compare; None between checks
         self._checked = 0
-        self._agreed_revision = 0  # the newest compaction of which all members have the same hash
+        self._agreed_revision = 0  # the newest compaction on which all members agree
 
     def start(self, call_later: CallLater, now_s: float, compactions_s: float | None) -> None:
         """Compares the data every `now_s` seconds (0: never), compactions every `compactions_s` (None: never)."""
@@ -75,7 +75,7 @@ class CorruptionChecker:
         return f"{self._member.member_id:x}"
 
     def compare_now(self) -> None:
-        """Compares the data as it is (MA35), unless that is under way."""
+        """Compares the current data (MA35), unless that check is in progress."""
         if self._compares_now:
             return
         self._compares_now = True
@@ -103,14 +103,14 @@ class CorruptionChecker:
         self._hashes.own(on_before, is_current=False)
 
     def compare_compactions(self) -> None:
-        """Compares the hashes of compactions, the newest first, until all members could be asked of one (MA36)."""
+        """Compares compaction hashes, newest first, until one could be checked on all members (MA36)."""
         if self._left is None:
             self._left = []
             self._checked = 0
             self._logger.info("starting compact hash check", local_member_id=self._name)
             self._hashes.of_compactions(self._on_compactions)
 
-    # Methods and no closures: these would refer to each other, and nobody collects cycles here.
+    # Methods instead of closures, which would form reference cycles that are not collected here.
 
     def _on_compactions(self, hashes: Sequence[StoreHash]) -> None:
         self._left = sorted(
@@ -145,9 +145,9 @@ class CorruptionChecker:
 
 
 class MemberHashes:
-    """`StoreHashes` of a running member. `call_soon_threadsafe` is the loop's: each member is asked in a thread.
+    """The `StoreHashes` of a running member. Each peer is queried in a thread.
 
-    `ask` is given an URL and a revision, and may block.
+    `ask` takes a URL and a revision, and may block.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class MemberHashes:
         self._peers: list[OtherMember] = []
 
     def on_members(self, state: MembershipState) -> None:
-        """The log says so of the members."""
+        """Updates the membership."""
         others = (one for one in state.members if one.ID != self._member.member_id)
         self._peers = [OtherMember(one.ID, tuple(one.peerURLs)) for one in others]
 
@@ -176,7 +176,7 @@ class MemberHashes:
         self._member.calls.read(_HashSink(done), 0, Op.HASH_KV, body, LINEARIZABLE if is_current else 0, OWN)
 
     def of_compactions(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
-        """See StoreHashes. An apply process that does not answer in time has none."""
+        """See StoreHashes. Empty if apply does not respond in time."""
 
         def on_states(states: States) -> None:
             found: Iterable[Sequence[int]] = states.get(Process.APPLY, {}).get("compaction_hashes", ())
@@ -193,7 +193,7 @@ class MemberHashes:
             return
 
         def take(member_id: int, answer: PeerHash | str | Exception) -> None:
-            if isinstance(answer, Exception):  # a fault of ours: it ends the process, as in the loop itself
+            if isinstance(answer, Exception):  # a bug: crash the process, as it would in the event loop
                 raise answer
             told[member_id] = answer
             if len(told) == len(peers):
@@ -205,7 +205,7 @@ class MemberHashes:
                 answer = ask_peer(self._member.member_id, peer, revision, self._ask, self._logger)
             except Exception as error:
                 answer = error
-            with contextlib.suppress(RuntimeError):  # the loop is closed: the member stops, and waits for no peer
+            with contextlib.suppress(RuntimeError):  # the loop is closed: shutdown does not wait for peers
                 self._call_soon_threadsafe(take, peer.id, answer)
 
         for peer in peers:
@@ -213,7 +213,7 @@ class MemberHashes:
 
 
 class _HashSink:
-    """Where apply's answer goes."""
+    """The Sink for apply's HashKV response."""
 
     def __init__(self, done: Callable[[PeerHash | Status], None]) -> None:
         self._done = done
@@ -227,7 +227,7 @@ class _HashSink:
 
 
 class _AlarmSink:
-    """Says in the log what became of an alarm that could not be raised: the next comparison tries again."""
+    """A Sink that logs a failure to raise the alarm; the next check retries."""
 
     def __init__(self, logger: Logger) -> None:
         self._logger = logger
@@ -245,7 +245,7 @@ def raises_corrupt(member: Member, logger: Logger) -> Callable[[int], None]:
     def accuse(member_id: int) -> None:
         logger.warn("raising the CORRUPT alarm", member_id=f"{member_id:x}")
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=AlarmType.CORRUPT)
-        user = OWN if member.calls.with_users else b""  # a release that knows no users stops at a request that has one
+        user = OWN if member.calls.with_users else b""  # a release without auth would stop at a record with a user
         member.calls.propose(_AlarmSink(logger), 0, Op.ALARM, request.SerializeToString(), user)
 
     return accuse

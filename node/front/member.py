@@ -78,11 +78,11 @@ class NoTokenOwners:
     epoch = 0
 
     def find(self, _text: str) -> bytes | None:
-        """See Owners."""
+        """See TokenOwners."""
         return None
 
     def ask(self, _text: str, done: Callable[[bytes | errors.Status], None]) -> None:
-        """See Owners."""
+        """See TokenOwners."""
         done(errors.INVALID_AUTH_TOKEN)
 
 

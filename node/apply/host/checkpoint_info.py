@@ -1,6 +1,6 @@
-"""What a checkpoint holds: the raft index and term of its cursor, and the members as of there.
+"""Reads the Raft index, term and membership of a RocksDB checkpoint for the apply process.
 
-Opening a database takes up to 50 ms, and holds Python's lock all the while: a process of its own does it.
+Opening a database holds the GIL for up to 50 ms, so this runs in a subprocess.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _POSITION: Final = struct.Struct("<QQ")  # raft index and term; a MembershipStat
 
 @dataclass(frozen=True, slots=True)
 class CheckpointInfo:
-    """Raft index and term of the last whole entry, and the members as of there: MembershipState bytes."""
+    """Raft index and term of the last fully applied entry, and the serialized MembershipState at that index."""
 
     index: int
     term: int
@@ -27,7 +27,7 @@ class CheckpointInfo:
 
 
 def read_in_subprocess(path: str) -> CheckpointInfo:
-    """Reads in a process of its own, and waits for it: for a thread. Raises CheckpointError."""
+    """Blocks until the subprocess is done; call it from a thread. Raises CheckpointError."""
     try:
         packed = CheckpointWorker("kvorum-checkpoint", _read_packed, path).result()
     except CheckpointError as error:
@@ -42,7 +42,7 @@ def _read_packed(path: str) -> bytes:
 
 
 def read_contents(path: str) -> CheckpointInfo:
-    """Reads here. Raises what the database raises."""
+    """Reads the checkpoint in this process. Raises database errors."""
     database = Database(path, read_only=True)
     database.verify()  # the files are sent as they are, so damage would spread to the follower
     cursor = database.position.cursor

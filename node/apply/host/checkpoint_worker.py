@@ -1,4 +1,4 @@
-"""Work on a checkpoint in a process of its own: whatever opens a database holds Python's lock for long."""
+"""Runs work on a RocksDB checkpoint in a subprocess of apply, because opening a database holds the GIL."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _EXIT_DAMAGED: Final = 3
 
 
 class CheckpointError(Exception):
-    """A checkpoint cannot be made or read."""
+    """A checkpoint cannot be created or read."""
 
 
 class CheckpointWorker:
-    """`work(*paths)`, a function of a module, under way in a process called `name`, which ends with this one."""
+    """A subprocess that runs the module-level function `work(*paths)` and exits with its parent."""
 
     def __init__(self, name: str, work: Callable[..., bytes], *paths: str) -> None:
         self._lock = Lock()
@@ -41,7 +41,7 @@ class CheckpointWorker:
             os.close(write_fd)
 
     def result(self) -> bytes:
-        """What the work returned; waits for it, once. Raises ReadFailed for damage, else CheckpointError."""
+        """Waits for the result; call it once. Raises ReadFailed for corruption, otherwise CheckpointError."""
         with self._answer:
             answer = self._answer.read()
         with self._lock:
@@ -59,7 +59,7 @@ class CheckpointWorker:
         return answer
 
     def kill(self) -> None:
-        """Ends it, from any thread; `result` raises then. Nothing if it has ended."""
+        """Kills the subprocess if it is running, which makes `result` raise. Thread-safe."""
         with self._lock:
             if self._child is not None:
                 self._child.kill()

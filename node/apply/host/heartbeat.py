@@ -1,7 +1,7 @@
-"""One request may take longer than a process may be silent: deleting a million keys takes ten seconds and more.
+"""Sends apply's heartbeats to the supervisor from a thread while entries are executed.
 
-While entries are executed, a thread says that this process lives. It could not tell an endless loop from long work;
-but neither could a new generation, which would execute the same entry again.
+One request can outlast the heartbeat timeout: deleting a million keys takes ten seconds or more. The thread also hides
+an infinite loop, but a restart would only execute the same entry again.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ INTERVAL_S: Final = 1.0
 
 
 class HeartbeatThread:
-    """`with` it around work that may take long; `close` ends its thread."""
+    """A context manager that sends heartbeats during long work."""
 
     def __init__(self, lifeline: Lifeline) -> None:
         self._lifeline = lifeline
@@ -33,11 +33,11 @@ class HeartbeatThread:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with self._lock:  # no two threads may speak at the same time
+        with self._lock:  # only one thread may send at a time
             self._working = False
 
     def close(self) -> None:
-        """No beats from here on."""
+        """Stops the thread."""
         self._closed.set()
         self._thread.join()
 

@@ -1,4 +1,4 @@
-"""What the apply process needs of its surroundings: time, threads and the disk. A simulated cluster gives it others."""
+"""The apply process's interface to the clock, threads and disk. The simulator substitutes its own."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Logger
 
 RETRY_S: Final = 1.0
-"""A database that could not be opened for want of room on the disk is tried again after this."""
+"""Retry interval for opening the database on a full disk."""
 
 PROBE_NAME: Final = "probe.sst"
 """In the store's directory, so that the same quota applies. RocksDB ignores files without a number."""
@@ -38,7 +38,7 @@ ConfirmStore = Callable[[int, int], bool]
 
 
 class Stopped(Exception):
-    """The supervisor said stop before the database could be opened."""
+    """The supervisor requested a stop before the database was open."""
 
 
 class CannotOpen(Exception):
@@ -46,32 +46,32 @@ class CannotOpen(Exception):
 
 
 class Job(Protocol):
-    """Work that runs beside the process's turns; a `threading.Thread` is one."""
+    """A background job, such as a `threading.Thread`."""
 
     def is_alive(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the job is still running."""
 
     def join(self) -> None:
-        """Waits for its end."""
+        """Waits for the job to finish."""
 
 
 class Host(Protocol):
-    """The surroundings. `now` is monotonic seconds; `working` is entered around work that may take long."""
+    """The operating system as apply sees it. `now` is monotonic seconds; enter `working` around long work."""
 
     now: Callable[[], float]
     working: AbstractContextManager[None]
 
     def beat(self, now: float) -> None:
-        """A turn begins."""
+        """Heartbeat at the start of an event loop iteration."""
 
     def long_operation(self, name: str) -> AbstractContextManager[None]:
-        """Entered around work that may rightly take many seconds, when no turns are made."""
+        """Wraps work that may legitimately block the event loop for many seconds."""
 
     def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
-        """Opens the member's database, or the snapshot that takes its place. Raises Stopped and CannotOpen."""
+        """Opens the database, first installing any pending snapshot. Raises Stopped and CannotOpen."""
 
     def free_bytes(self) -> int:
-        """What is left on the disk of the database."""
+        """Free space on the database's disk."""
 
     def probe_disk(self, size_bytes: int) -> None:
         """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
@@ -80,17 +80,17 @@ class Host(Protocol):
         """Requests a new generation."""
 
     def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
-        """Starts work that must not hold up the turns; it handles its own exceptions."""
+        """Starts work that must not block the event loop. `work` handles its own exceptions."""
 
     def read_checkpoint(self, path: str) -> CheckpointInfo:
-        """What a checkpoint holds; called aside, and may take long. Raises CheckpointError."""
+        """Reads a checkpoint's metadata. Slow; call it from a thread. Raises CheckpointError."""
 
     def close(self) -> None:
-        """No more turns are made."""
+        """Called after the event loop has stopped."""
 
 
 class ProcessHost:
-    """The surroundings of a real process."""
+    """The Host of a real process."""
 
     def __init__(
         self,
@@ -115,11 +115,11 @@ class ProcessHost:
         self._logger = logger
 
     def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
-        """See Host. With a full disk it waits."""
+        """See Host. Waits while the disk is full."""
         with self._lifeline.long_operation("opening the database"):
             installed = self._install()
             store = self._open(lessor, identity)
-            Files().sync(str(Path(self._db_path).parent))  # RocksDB syncs what it makes, but not its directory's name
+            Files().sync(str(Path(self._db_path).parent))  # RocksDB does not fsync the parent directory
         index = store.cursor.index
         if installed is not None and index != installed:
             store.close()

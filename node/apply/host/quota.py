@@ -1,4 +1,4 @@
-"""Room for data: the quota, the disk's free space, and what tells a full disk from a broken one."""
+"""Storage quota and free disk space checks behind the NOSPACE alarm, and detection of disk-full errors."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Final
 MIB: Final = 1 << 20
 
 RESERVE_BYTES: Final = 16 * MIB
-"""What the disk must still have beyond what memory holds for it, so that an alarm comes before writes fail."""
+"""Free space required beyond the unflushed data, so that the alarm is raised before writes fail."""
 
 _DISK_FULL: Final = "No space left on device"
 _NO_SPACE: Final = (_DISK_FULL, "Disk quota exceeded")
 
 
 def is_no_space(error: Exception) -> bool:
-    """Whether the database could not write because the disk or the file system quota is full.
+    """Whether a database write failed because the disk is full or the file system quota is exceeded.
 
-    rocksdict raises plain Exceptions and names the reason in their text alone.
+    rocksdict raises plain Exceptions, so only the text identifies the cause.
     """
     return type(error) is Exception and any(text in str(error) for text in _NO_SPACE)
 
@@ -27,9 +27,9 @@ def is_disk_full(error: Exception) -> bool:
 
 
 def shortage(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushed_bytes: int) -> str | None:
-    """Why NOSPACE is to be raised (MA14, MA15), or None.
+    """Returns the reason to raise NOSPACE (MA14, MA15), or None.
 
-    `unflushed_bytes` are in memory and will be written to the disk; a quota of None is no limit.
+    `unflushed_bytes` are in memory and still need disk space. A quota of None means no limit.
     """
     if quota_bytes is not None and size_bytes >= quota_bytes:
         return f"the database size is {size_bytes} bytes, and its quota is {quota_bytes}"

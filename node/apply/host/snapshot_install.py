@@ -1,4 +1,4 @@
-"""Which database the apply process opens: its own, or a snapshot that raft has decided on in its place."""
+"""Replaces the database with a snapshot from the leader when the apply process starts."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from kvorum.node.snapshot_files import BACKUP, DECIDED, OUTGOING, REPLACED, File
 
 
 def install(db_path: str, snap_path: str, files: Files) -> int | None:
-    """Moves the newest decided snapshot to where the database is; its index, None when there is none.
+    """Moves the newest accepted snapshot to the database path; returns its index, or None if there is none.
 
-    It takes no file of the old database away before the new one is in place, and may be called again after it ended
-    anywhere. Raises OSError.
+    The old database is deleted only once the new one is in place. Safe to repeat after a crash at any step. Raises
+    OSError.
     """
     directory, name = str(Path(db_path).parent), Path(db_path).name
     replaced = f"{snap_path}/{REPLACED}"
     found = indexes(files.names(snap_path), DECIDED)
     if found:
-        for older in found[:-1]:  # first, since one half removed must never be the newest
+        for older in found[:-1]:  # oldest first: a partly removed snapshot must never be the newest
             files.remove(place(snap_path, older, DECIDED))
         if name in files.names(directory):
             files.remove(replaced)
@@ -33,7 +33,7 @@ def install(db_path: str, snap_path: str, files: Files) -> int | None:
 
 
 def remove_outgoing(snap_path: str, files: Files) -> None:
-    """Removes the checkpoints and files that the last generation made for others. Raises OSError."""
+    """Removes outgoing checkpoints and backup files left by the previous generation. Raises OSError."""
     for name in files.names(snap_path):
         if name.startswith(OUTGOING):
             files.remove(f"{snap_path}/{name}")

@@ -1,4 +1,4 @@
-"""The cluster's alarms. They are replicated, and decide what may still be written (MA7-MA17)."""
+"""Replicated alarms (NOSPACE, CORRUPT), which restrict the writes that the state machine accepts (MA7-MA17)."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ TABLE: Final = b"w"
 """Rows: TABLE + 4 bytes of alarm type + 8 bytes of member id (big-endian) -> AlarmMember."""
 
 Change = tuple[bytes, bytes | None]
-"""A row and its value, or None where it goes."""
+"""A row and its value; None deletes the row."""
 
 
 class Alarms:
-    """The alarms that are on."""
+    """The set of active alarms."""
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         self._active: dict[tuple[int, int], AlarmMember] = {}
@@ -35,7 +35,7 @@ class Alarms:
         return [alarm for key, alarm in sorted(self._active.items()) if type_ in (AlarmType.NONE, key[0])]
 
     def refusal(self, grows: bool) -> Status | None:
-        """What a write is refused with; `grows` says whether it may take more space. CORRUPT wins (MA17)."""
+        """The error that rejects a write, if any. `grows`: the write may use more space. CORRUPT wins (MA17)."""
         if not self._active:
             return None
         types = {type_ for type_, _ in self._active}
@@ -46,7 +46,7 @@ class Alarms:
         return None
 
     def execute(self, request: AlarmRequest) -> tuple[list[AlarmMember], list[Change]]:
-        """Get, activate or deactivate: the alarms to answer with, and the rows that changed."""
+        """Gets, activates or deactivates alarms. Returns the alarms for the response and the changed rows."""
         key = (request.alarm, request.memberID)
         if request.action == AlarmRequest.GET:
             return self.active(request.alarm), []
@@ -68,7 +68,7 @@ def figure(active: Iterable[AlarmMember]) -> list[list[Any]]:
 
 
 def describe(alarm: AlarmMember) -> str:
-    """An alarm in words (MA3). A type that has no name is stored and listed as well (MA11)."""
+    """Formats an alarm (MA3). Unknown alarm types are stored and listed too (MA11)."""
     return f"memberID:{alarm.memberID} alarm:{_type_name(alarm)}"
 
 

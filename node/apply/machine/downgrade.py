@@ -1,6 +1,6 @@
-"""Taking a cluster down to the version below: asked for, begun, called off (MA26 to MA32).
+"""Downgrade requests in the state machine: validate, enable and cancel (MA26 to MA32).
 
-What it means is in `node/membership.py`. The replies name the cluster's version as it was when the request came.
+The rules are in `node/membership.py`. Responses carry the cluster version from before the request.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from kvorum.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
 
 
 def validate_downgrade(membership: Membership, request: DowngradeRequest) -> bytes:
-    """The reply, without its header, to who asks whether the cluster can be taken down. Raises ApiError if not."""
+    """Returns the response without its header. Raises ApiError if the cluster cannot be downgraded."""
     status = membership.check_downgrade(request.version)
     if status is not None:
         raise ApiError(status)
@@ -19,9 +19,9 @@ def validate_downgrade(membership: Membership, request: DowngradeRequest) -> byt
 
 
 def execute_downgrade(membership: Membership, request: DowngradeRequest) -> tuple[bytes, list[Row]]:
-    """A downgrade begins, or is called off: the reply, without its header, and the rows that changed. Raises ApiError.
+    """Enables or cancels a downgrade; returns the headerless response and the changed rows. Raises ApiError.
 
-    To call off what is not under way is no error (MA30).
+    Cancelling when no downgrade is in progress is not an error (MA30).
     """
     if request.action == DowngradeRequest.ENABLE:
         return validate_downgrade(membership, request), membership.downgrade(request.version)

@@ -1,12 +1,11 @@
-"""Leases: which exist, which keys belong to each, and on the leader how long each has left.
+"""The state machine's lessor: leases, their attached keys and, on the leader, their expiry.
 
-Two halves with one rule between them. What the log decides (grant, revoke, attach, detach) is the same on every member
-and is kept in rows; no clock touches it. The time left is the leader's own, is never stored, and decides only which
-revokes the leader proposes. So whatever happens to clocks, members cannot part; and every doubt about the time is
-settled in the lease's favour: it may live too long, never too short.
+Grant, revoke, attach and detach are replicated and stored, and never depend on a clock. Remaining TTLs exist only in
+the leader's memory and only determine which revocations it proposes. So clock errors cannot make members diverge.
+Uncertainty is resolved in the lease's favour: it may expire late, never early.
 
-What is left of long leases may be logged now and then, as a *checkpoint* (L27): the next leader goes on from there. One
-that is renewed loses its checkpoint first, else the next leader could end it too early.
+The remaining TTL of a long lease may be replicated periodically as a *checkpoint* (L27), from which the next leader
+resumes. A renewal clears the checkpoint first; otherwise the next leader could expire the lease early.
 """
 
 from collections import OrderedDict, deque
@@ -22,39 +21,39 @@ from kvorum.errors import ApiError, Code, Status
 LEASE_TABLE: Final = b"l"
 """Rows: LEASE_TABLE + 8 bytes of id (big-endian, two's complement) -> granted TTL in seconds (8 bytes, big-endian)."""
 ATTACHED_TABLE: Final = b"a"
-"""Rows: ATTACHED_TABLE + 8 bytes of id + key -> empty. With them a start need not read any value."""
+"""Rows: ATTACHED_TABLE + 8 bytes of id + key -> empty. They save reading all values at startup."""
 CHECKPOINT_TABLE: Final = b"r"
 """Rows: CHECKPOINT_TABLE + 8 bytes of id -> seconds left (8 bytes, big-endian). Absent: all of the granted TTL."""
 
 MAX_TTL_S: Final = 9_000_000_000
 IN_FLIGHT: Final = 256
 IN_FLIGHT_KEYS: Final = 512
-"""L22: revokes proposed and not applied, and their keys. A client's write waits behind these only: a few ms."""
+"""Limits on revocations in flight and on their keys (L22), which bound a client write's delay to a few ms."""
 RETRY_S: Final = 3.0
 GAP_S: Final = 1.0
 TOGETHER: Final = 1000
-"""L24: how many leases a new leader lets fall due within one second."""
+"""A new leader schedules at most this many leases to expire in any one second (L24)."""
 
 CHECKPOINT_S: Final = 300.0
-"""L27: leases with more than this left are checkpointed, and again after this time."""
+"""Leases with a longer remaining TTL are checkpointed, at this interval (L27)."""
 CHECKPOINTS: Final = 1000
-"""At most so many in one request."""
+"""Maximum checkpoints per request."""
 
 WAIT: Final = -1
-"""A revoke or a checkpoint of the lease is under way: answer the keep-alive when it is decided."""
+"""A revocation or checkpoint is in flight: respond to the keep-alive once it is applied."""
 NOT_PRIMARY: Final = Status(Code.UNKNOWN, "not a primary lessor")
-"""L33: this member does not lead, or cannot confirm that it does."""
+"""This member is not the leader, or cannot confirm its leadership (L33)."""
 
 Change = tuple[bytes, bytes | None]
-"""A row and its value, or None where it goes."""
+"""A row and its value; None deletes the row."""
 
 _ROW: Final = Struct(">cq")
 _TTL: Final = Struct(">q")
-_SLOTS_PER_S: Final = 4  # leases fall due in slots of 250 ms: half of what the reference takes between two looks
+_SLOTS_PER_S: Final = 4  # leases expire in 250 ms slots, half of etcd's polling interval
 
 
 class TimeToLive(NamedTuple):
-    """LeaseTimeToLiveResponse: whole seconds left (-1: no such lease), seconds granted, the keys if asked for."""
+    """The fields of a LeaseTimeToLiveResponse: remaining seconds (-1: not found), granted TTL, optional keys."""
 
     ttl_s: int
     granted_ttl_s: int
@@ -62,13 +61,13 @@ class TimeToLive(NamedTuple):
 
 
 class Ranges(Protocol):
-    """Ranges of keys, which never change."""
+    """An immutable set of key ranges."""
 
     def hold(self, start: bytes, end: bytes) -> bool:
-        """Whether all keys of a range lie within; an empty end is one key."""
+        """Whether the whole range is covered; an empty end means one key."""
 
     def hold_all(self, keys: Collection[bytes]) -> bool:
-        """Whether each of these keys does."""
+        """Whether all these keys are covered."""
 
 
 class _Lease:
@@ -77,19 +76,18 @@ class _Lease:
     def __init__(self, lease_id: int, ttl_s: int) -> None:
         self.id = lease_id
         self.ttl_s = ttl_s
-        self.keys: set[bytes] | None = None  # made by the first key: an empty set has 216 bytes
-        self.within: Ranges | None = None  # where all keys are known to lie: of whoever asked last
-        self.due_s = inf  # in kept time, on the leader; inf before any was told, -inf once revoked
-        self.slot = -1  # where `_slots` holds it; -1 for nowhere
+        self.keys: set[bytes] | None = None  # created lazily: an empty set takes 216 bytes
+        self.within: Ranges | None = None  # the last caller's ranges, known to cover all keys
+        self.due_s = inf  # expiry in lease time, on the leader; inf until scheduled, -inf once revoked
+        self.slot = -1  # key in `_slots`; -1 for none
 
 
 class Lessor:
-    """All leases of a member. `now` is always monotonic seconds, read after the entries of the turn were executed (a
-    grant counts from the first `now` told after it); any method may be the one that brings a new one.
+    """All leases of a member.
 
-    Kept time: seconds of a clock that stands still while leadership is not confirmed. Every due time is in it.
-
-    `checkpoints`: as the leader, it has what is left of long leases logged.
+    `now` is monotonic seconds, read after executing entries; any method may advance it. A TTL starts at the first `now`
+    after the grant. Expiry uses *lease time* (`_kept`), a clock that stops while leadership is unconfirmed.
+    `checkpoints` enables lease checkpoints on the leader.
     """
 
     def __init__(self, *, checkpoints: bool = False) -> None:
@@ -97,31 +95,31 @@ class Lessor:
         self._left_s_logged: dict[int, int] = {}  # the checkpoints, by lease
         self._rows: dict[bytes, bytes | None] = {}
         self._revoked: tuple[int, set[bytes]] = (0, set())
-        # Below: the leader's.
+        # Leader-only state.
         self._primary = False
         self._valid_until = -inf
         self._extend_s = 0.0
         self._now = -inf
         self._lapsed_s = 0.0
-        self._fresh: list[_Lease] = []  # granted since `now` was last told
-        # Slot n holds, in order, the leases due within [n, n + 1) / _SLOTS_PER_S. Renewing moves a lease at once (0.5
-        # us): a heap with late renewals would have all those granted together to put back together, 1 us each.
+        self._fresh: list[_Lease] = []  # granted since the last `now`
+        # Slot n holds, in order, the leases due within [n, n + 1) / _SLOTS_PER_S. A renewal moves its lease immediately
+        # (0.5 us); a lazily updated heap would have to reinsert a burst of leases in one go, at 1 us each.
         self._slots: dict[int, dict[_Lease, None]] = {}
-        self._slot_heap: list[int] = []  # the slots in use, and some that were
-        self._due: deque[_Lease] = deque()  # their slot is past; some were renewed or revoked since
-        self._in_flight: dict[int, float] = {}  # lease id -> when its revoke was proposed last
+        self._slot_heap: list[int] = []  # may include stale slots
+        self._due: deque[_Lease] = deque()  # from past slots; some have since been renewed or revoked
+        self._in_flight: dict[int, float] = {}  # lease ID -> when its revocation was last proposed
         self._checkpoints = checkpoints
         self._planned: OrderedDict[_Lease, float] = OrderedDict()  # when to checkpoint, the earliest first
         self.outdated: dict[int, float] = {}
-        """Renewed leases with a checkpoint -> when its removal was asked for last. Their renewals wait for it."""
+        """Renewed leases with a checkpoint -> when clearing it was last proposed. Their renewals wait for that."""
 
     def __len__(self) -> int:
         return len(self._leases)
 
-    # What the log decides.
+    # Replicated state.
 
     def grant(self, lease_id: int, ttl_s: int) -> None:
-        """A new lease; the front chose its id and raised its TTL to the least one allowed (L1, L3).
+        """Creates a lease. The front has chosen the ID and enforced the minimum TTL (L1, L3).
 
         Raises LEASE_TTL_TOO_LARGE, then LEASE_EXIST (L2, L4).
         """
@@ -136,7 +134,7 @@ class Lessor:
             self._fresh.append(lease)
 
     def revoke(self, lease_id: int) -> list[bytes]:
-        """End a lease; returns its keys in order (L20). The caller deletes them next: the store then detaches each.
+        """Removes a lease and returns its sorted keys (L20). The caller deletes them, which detaches each.
 
         Raises LEASE_NOT_FOUND.
         """
@@ -154,7 +152,7 @@ class Lessor:
         return sorted(keys)
 
     def checkpoint(self, lease_id: int, left_s: int) -> None:
-        """A leader says what is left of a lease; 0, or the whole TTL: what it said before does not hold any more."""
+        """Records a lease's remaining TTL; 0 or the full TTL clears the checkpoint."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             self._set_checkpoint(lease_id, left_s if left_s < lease.ttl_s else 0)
@@ -170,11 +168,11 @@ class Lessor:
         self.outdated.pop(lease_id, None)
 
     def exists(self, lease_id: int) -> bool:
-        """Whether a put may name the lease."""
+        """Whether the lease exists."""
         return lease_id in self._leases
 
     def attach(self, key: bytes, lease_id: int) -> None:
-        """The key belongs to the lease, which exists, from now on."""
+        """Attaches a key to an existing lease."""
         lease = self._leases[lease_id]
         if lease.keys is None:
             lease.keys = {key}
@@ -185,7 +183,7 @@ class Lessor:
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = b""
 
     def detach(self, key: bytes, lease_id: int) -> None:
-        """The key, attached to the lease until now, has left it."""
+        """Detaches a key from its lease."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             assert lease.keys is not None
@@ -197,9 +195,9 @@ class Lessor:
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = None
 
     def drain_rows(self) -> list[Change]:
-        """The rows changed since the last call, for the atomic write that holds the data they belong to.
+        """Returns the rows changed since the last call, to be written atomically with the related data.
 
-        From here on the caller keeps them: when its write fails it writes the same again, with whatever came since.
+        The caller now owns them and must include them again if it retries a failed write.
         """
         rows = list(self._rows.items())
         self._rows.clear()
@@ -211,7 +209,7 @@ class Lessor:
         attached: Iterable[tuple[bytes, bytes]],
         checkpoints: Iterable[tuple[bytes, bytes]] = (),
     ) -> None:
-        """Take in the rows of the tables, at the start; no time is kept before `promote` (L26)."""
+        """Loads the tables at startup. TTLs do not run until `promote` (L26)."""
         assert not self._leases
         for row, value in leases:
             _, lease_id = _ROW.unpack(row)
@@ -225,7 +223,7 @@ class Lessor:
             lease.keys.add(row[_ROW.size :])
         for row, value in checkpoints:
             _, lease_id = _ROW.unpack(row)
-            if lease_id in self._leases:  # else an earlier release, which knows no checkpoints, has revoked it
+            if lease_id in self._leases:  # otherwise a release without checkpoint support revoked it
                 self._left_s_logged[lease_id] = _TTL.unpack(value)[0]
 
     def keys_of(self, lease_id: int) -> Collection[bytes]:
@@ -234,8 +232,8 @@ class Lessor:
         return lease.keys or () if lease else ()
 
     def has_keys_within(self, lease_id: int, ranges: Ranges) -> bool:
-        """Whether all keys attached to a lease lie in these ranges. They are looked at once for each user that asks
-        after another: a lease may have a million, and be renewed every second."""
+        """Whether all keys of a lease are within these ranges. Cached for the last caller, because a lease may have a
+        million keys and be renewed every second."""
         lease = self._leases.get(lease_id)
         if lease is None or not lease.keys or lease.within is ranges:
             return True
@@ -244,13 +242,13 @@ class Lessor:
         lease.within = ranges
         return True
 
-    # What the leader decides.
+    # Expiry on the leader.
 
     def promote(self, now: float, extend_s: float, valid_until: float = inf) -> None:
-        """This member leads and has applied the first entry of its term: begin to keep time, until `valid_until`.
+        """Starts lease time, until `valid_until`. Call it once the leader has applied an entry of its term.
 
-        Every lease gets its full TTL, or what its checkpoint says, and `extend_s`, the election timeout, on top (L23,
-        L27), and more where too many would fall due together (L24).
+        Each lease gets its full or checkpointed TTL plus `extend_s`, the election timeout (L23, L27), and more if too
+        many would expire together (L24).
         """
         self.demote()
         self._primary = True
@@ -261,9 +259,9 @@ class Lessor:
         self._restart(self._kept())
 
     def renew_leadership(self, now: float, valid_until: float) -> None:
-        """A quorum confirmed, in the term of the promotion, that this member leads until `valid_until`.
+        """Extends leadership to `valid_until`, as confirmed by a quorum in the term of the promotion.
 
-        The time between the last confirmation's end and now does not count.
+        Any gap since the previous confirmation expired does not count toward TTLs.
         """
         assert self._primary
         self.turn(now)
@@ -273,13 +271,13 @@ class Lessor:
         self._valid_until = max(self._valid_until, valid_until)
 
     def limit_leadership(self, now: float, valid_until: float) -> None:
-        """What was confirmed before is certain until `valid_until` only: from now on others have a vote."""
+        """Caps confirmed leadership at `valid_until`, because other members can now vote."""
         assert self._primary
         self.turn(now)
         self._valid_until = min(self._valid_until, valid_until)
 
     def demote(self) -> None:
-        """This member leads no longer: it keeps no time (L25). Keep-alives that wait are the caller's to fail."""
+        """Stops lease time on loss of leadership (L25). The caller must fail waiting keep-alives."""
         self._primary = False
         self._valid_until = -inf
         self._fresh.clear()
@@ -293,9 +291,9 @@ class Lessor:
             lease.slot = -1
 
     def turn(self, now: float) -> None:
-        """Tell the time; at least twice a second, else what has passed since does not count.
+        """Advances the clock. Call it at least twice a second; a longer gap does not count toward TTLs.
 
-        In a longer gap one request kept this process busy, or the whole machine stood still: no keep-alive was heard.
+        Such a gap means a long request or a paused machine, during which no keep-alive could be served.
         """
         gap = now - self._now
         if gap <= 0:
@@ -310,11 +308,10 @@ class Lessor:
             self._begin_fresh()
 
     def keep_alive(self, lease_id: int, now: float) -> int:
-        """Renew a lease: its TTL in seconds (L7), 0 when it does not exist (L8), or WAIT while a revoke is under way.
+        """Renews a lease. Returns its TTL in seconds (L7), 0 if it does not exist (L8), or WAIT.
 
-        Once proposed, a revoke cannot be taken back, so the lease is not renewed: the answer is 0 once it is applied
-        (L9). A checkpoint is outdated by the renewal, which is answered once that is logged. Raises NOT_PRIMARY when
-        leadership is not confirmed (L33).
+        A proposed revocation cannot be withdrawn, so the renewal waits and then returns 0 (L9). A renewal also waits
+        until the lease's checkpoint is cleared. Raises NOT_PRIMARY if leadership is unconfirmed (L33).
         """
         self.turn(now)
         if self._now >= self._valid_until:
@@ -331,7 +328,7 @@ class Lessor:
         return lease.ttl_s
 
     def time_to_live(self, lease_id: int, now: float, *, keys: bool = False) -> TimeToLive:
-        """What is left of a lease (L14, L15, L16). Raises NOT_PRIMARY when this member does not lead."""
+        """The remaining TTL of a lease (L14, L15, L16). Raises NOT_PRIMARY unless this member is the leader."""
         self.turn(now)
         if not self._primary:
             raise ApiError(NOT_PRIMARY)
@@ -339,12 +336,12 @@ class Lessor:
         if lease is None:
             return TimeToLive(-1, 0, ())
         left_s = self._left_s(lease)
-        # Some time has always passed since a grant or a renewal, though it may be too short to see.
+        # Some time has always passed since a grant or renewal, even if the clock does not show it.
         whole_s = ceil(left_s) - 1 if left_s > 0 else int(left_s)
         return TimeToLive(whole_s, lease.ttl_s, list(lease.keys or ()) if keys else ())
 
     def leases(self) -> list[int]:
-        """All ids: on the leader by the time left, the least first; elsewhere in no order (L18)."""
+        """All lease IDs: by ascending remaining TTL on the leader, unordered elsewhere (L18)."""
         if not self._primary:
             return list(self._leases)
         return [lease.id for lease in sorted(self._leases.values(), key=self._left_s)]
@@ -355,10 +352,10 @@ class Lessor:
         return bool(self._due)
 
     def expired(self, now: float) -> list[int]:
-        """Leases whose time is over: propose a revoke of each. Call it every turn, after the turn's keep-alives.
+        """Returns the expired leases to revoke. Call it in each loop iteration, after serving keep-alives.
 
-        IN_FLIGHT and IN_FLIGHT_KEYS bound the revokes in flight (L22). One that has not been applied after RETRY_S is
-        returned again (L31). None unless leadership is confirmed (L23).
+        IN_FLIGHT and IN_FLIGHT_KEYS limit the revocations in flight (L22). One not applied within RETRY_S is returned
+        again (L31). Empty unless leadership is confirmed (L23).
         """
         self.turn(now)
         now = self._now
@@ -372,7 +369,7 @@ class Lessor:
         keys = sum(len(self.keys_of(lease_id)) for lease_id in in_flight)
         while due and len(in_flight) < IN_FLIGHT and keys < IN_FLIGHT_KEYS:
             lease = due.popleft()
-            # -inf: revoked since; later than now: renewed since; in flight: it was in line twice.
+            # -inf: already revoked; in the future: renewed; in flight: queued twice.
             if -inf < lease.due_s <= kept and lease.id not in in_flight:
                 in_flight[lease.id] = now
                 result.append(lease.id)
@@ -382,9 +379,9 @@ class Lessor:
         return result
 
     def checkpoints(self, now: float) -> list[tuple[int, int]]:
-        """Leases and the seconds left of them, to be logged (`checkpoint`). Call it every turn, after `expired`.
+        """Returns (lease ID, remaining seconds) checkpoints to propose. Call it after `expired`.
 
-        One that is lost on the way is made good by the next.
+        A lost checkpoint is superseded by the next.
         """
         if not self.outdated and not self._planned:
             return []
@@ -408,11 +405,11 @@ class Lessor:
         return result
 
     def _plan(self, lease: _Lease) -> None:
-        """Checkpoint the lease after a while, if it has that long to live."""
+        """Schedules a checkpoint if the lease will outlive the checkpoint interval."""
         if self._checkpoints and lease not in self._planned and self._left_s(lease) > CHECKPOINT_S:
             self._planned[lease] = self._kept() + CHECKPOINT_S
 
-    # The order in which leases fall due.
+    # The expiry queue.
 
     def _kept(self) -> float:
         return min(self._now, self._valid_until) - self._lapsed_s
@@ -421,7 +418,7 @@ class Lessor:
         return lease.due_s - self._kept() if lease.due_s != inf else lease.ttl_s
 
     def _begin_fresh(self) -> None:
-        """Count down what was granted before now, and after the time told before: the log brings no time with it."""
+        """Starts the TTLs of newly granted leases; log entries carry no timestamps."""
         kept = self._kept()
         for lease in self._fresh:
             if lease.due_s == inf:  # neither revoked nor renewed since
@@ -442,7 +439,7 @@ class Lessor:
             self._slots[slot] = {lease: None}
             heap = self._slot_heap
             heappush(heap, slot)
-            if len(heap) > 2 * len(self._slots) + 64:  # most are of slots long empty: leases are renewed before
+            if len(heap) > 2 * len(self._slots) + 64:  # mostly stale slots, emptied by renewals
                 heap[:] = self._slots
                 heapify(heap)
         else:
@@ -457,7 +454,7 @@ class Lessor:
             lease.slot = -1
 
     def _collect(self, kept: float) -> None:
-        """Put the leases of past slots in line, those due first in front."""
+        """Queues the leases of past slots in order of expiry."""
         heap = self._slot_heap
         while heap and heap[0] + 1 <= kept * _SLOTS_PER_S:
             for lease in self._slots.pop(heappop(heap), ()):
@@ -465,7 +462,7 @@ class Lessor:
                 self._due.append(lease)
 
     def _restart(self, kept: float) -> None:
-        """Give every lease what it has left and the extension, TOGETHER of them in any one second at most."""
+        """Reschedules every lease at its remaining TTL plus the extension, at most TOGETHER per second."""
         self._fresh.clear()
         self._slots.clear()
         self._slot_heap.clear()

@@ -1,9 +1,8 @@
-"""The replicated state machine: executes the log's entries in order, and says what to answer.
+"""The replicated state machine: applies Raft log entries in order and produces the responses.
 
-Deterministic: the same entries give the same bytes on every member and every replay. Nothing here reads a clock, draws
-a number or depends on what else the process holds. What a request asks for was checked before it was logged; it can
-fail only by the API's errors, found before its first write. Anything else that is raised stops the member, with the
-index of the entry and the request's place in it.
+It is deterministic: the same entries give the same bytes on every member and every replay, with no clock, randomness or
+other process state involved. Requests are validated before they are proposed, and can fail only with an API error
+before their first write. Any other exception stops the member and names the entry and the request within it.
 """
 
 from __future__ import annotations
@@ -72,16 +71,16 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 NOSPACE_REFUSES: Final = frozenset({Op.PUT, Op.LEASE_GRANT})
-"""What NOSPACE forbids besides a transaction that may put (MA13)."""
+"""Operations that NOSPACE rejects, besides transactions with a put (MA13)."""
 
 CORRUPT_REFUSES: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT, Op.LEASE_GRANT, Op.LEASE_REVOKE})
-"""What CORRUPT forbids: all that would change keys or leases (MA16)."""
+"""Operations that CORRUPT rejects: all that modify keys or leases (MA16)."""
 
 PUT: Final = int(Op.PUT)
 COMPACT: Final = int(Op.COMPACT)
 NORMAL: Final = int(EntryType.NORMAL)
 APPLY: Final = int(Process.APPLY)
-"""Plain numbers, since they are compared for every request or batch."""
+"""Plain ints, because they are compared for every request or batch."""
 
 USER_CHANGES: Final[dict[int, type[Message]]] = {
     Op.AUTH_ENABLE: AuthEnableRequest,
@@ -96,17 +95,17 @@ USER_CHANGES: Final[dict[int, type[Message]]] = {
     Op.ROLE_GRANT_PERMISSION: AuthRoleGrantPermissionRequest,
     Op.ROLE_REVOKE_PERMISSION: AuthRoleRevokePermissionRequest,
 }
-"""What changes users and roles; their replies are headers alone."""
+"""Operations that modify users and roles; their responses contain only a header."""
 
 CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE})
-"""After these, requests are looked at otherwise than before."""
+"""Operations that change which checks later requests need."""
 
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100
-"""A slice ends when the bodies of its requests, and so many bytes for each of them, come to this: 1 to 5 ms."""
+"""Slice size limit (1 to 5 ms of work), and the overhead charged per request on top of its body."""
 
 Replies = dict[int, list[bytes]]
-"""Packed replies by the process where the request began."""
+"""Packed replies by originating process."""
 
 
 Handler = Callable[[bytes], bytes]
@@ -116,25 +115,25 @@ Handlers = dict[int, Handler]
 """By op."""
 
 CheckedHandler = Callable[[bytes, int, bytes, Handler], bytes]
-"""Takes who asks (`pack_user`), the op, the body, and the handler that executes it if it may be."""
+"""Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
 class BrokenInvariant(Exception):
-    """An agreed request could not be executed: the member stops, since skipping it would part it from the others."""
+    """A committed request could not be applied. The member stops, because skipping it would cause divergence."""
 
 
 class CompactionWaiters(Protocol):
-    """Answers that are held until a compaction's rows are gone (C7)."""
+    """Holds the responses to physical compactions until their rows are deleted (C7)."""
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
-        """Send `reply` to the request `sequence` of `origin` when the compaction under way has ended."""
+        """Sends `reply` to request `sequence` of `origin` when the current compaction finishes."""
 
 
 class StateMachine:
-    """Store, leases, members and alarms, changed only by `step`.
+    """The replicated state (store, leases, members, alarms), modified only by `step`.
 
-    `load` takes a frame of entries, `step` executes some of it; a commit of `cursor` fits between any two steps, also
-    in the middle of an entry.
+    `load` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two steps,
+    even within an entry.
     """
 
     def __init__(
@@ -154,9 +153,9 @@ class StateMachine:
         guard: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
-        """`logged_in` is told of each new token and whose it is (`pack_user`). `apart` may wrap the handlers of all
-        requests but puts, to see how long each takes. `fronts` are told when users are turned on or off.
-        `guard` looks at rights, `may_grow` at what NOSPACE refuses: a log that is not ours may want others."""
+        """`logged_in` receives each new token and its packed user. `apart` can wrap all handlers except put's to time
+        them. `fronts` are notified when authentication is enabled or disabled. `guard` (permissions) and `may_grow`
+        (NOSPACE) can be replaced to replay etcd's WAL."""
         self.store = store
         self.lessor = lessor
         self.membership = membership
@@ -170,13 +169,13 @@ class StateMachine:
         self.applied_term = store.cursor.term
         self.replies: Replies = {}
         self.requests = 0
-        """Requests executed since the process began."""
+        """Requests executed since the process started."""
         self.failed: dict[int, int] = {}
-        """How many of them failed, by op, since somebody cleared it."""
+        """Failed requests by op; the consumer clears it."""
         self.granted = 0
         self.granted_ttl_s: Histogram = histogram("etcd_debugging_lease_ttl_total")
         self.revoked = 0
-        """Leases, in the same time."""
+        """Count of revoked leases."""
         self.txns = 0
         self._requests_done = 0  # of the entry after applied_index
         self._resume_at = store.cursor.requests_done
@@ -207,23 +206,23 @@ class StateMachine:
 
     @property
     def cursor(self) -> Cursor:
-        """Where the machine stands, to be committed with what it changed."""
+        """The position in the log, to be committed together with the changes."""
         return Cursor(self.applied_index, self._requests_done, self.applied_term)
 
     @property
     def busy(self) -> bool:
-        """Whether some of the frame loaded last is still to be executed."""
+        """Whether the loaded frame still has unapplied requests."""
         return self._frame is not None
 
     def load(self, frame: bytes) -> None:
-        """The next frame of entries, to be executed by `step`."""
+        """Loads the next frame of entries for `step`."""
         assert self._frame is None, "the frame before is not executed"
         self._frame = self._execute(frame)
 
     def step(self) -> bool:
-        """Executes a slice of the frame; True when that was the last one.
+        """Applies a slice of the frame; returns True after the last one.
 
-        Replies to this generation's own requests gather in `replies`. Raises BrokenInvariant.
+        Replies to this generation's requests accumulate in `replies`. Raises BrokenInvariant.
         """
         assert self._frame is not None, "no frame was loaded"
         done = next(self._frame, self) is self
@@ -233,7 +232,7 @@ class StateMachine:
         return done
 
     def _execute(self, frame: bytes) -> Iterator[None]:
-        """The entries of a frame, with a yield between two slices."""
+        """Applies the entries of a frame, yielding between slices."""
         spent = 0
         at = HEADER_BYTES
         while at < len(frame):
@@ -245,7 +244,7 @@ class StateMachine:
                     spent = yield from self._execute_batch(frame, index, batch, self._handlers, spent)
             elif type_ == EntryType.FOUNDING:
                 self._add_rows(self.membership.found(frame[at : at + length]))
-            else:  # raft's own, such as the end of a joint configuration, have no context
+            else:  # Raft's internal changes, such as leaving a joint configuration, have no context
                 try:
                     change = decode_change(frame[at : at + length])
                 except ValueError as error:
@@ -262,21 +261,21 @@ class StateMachine:
     def _execute_batch(
         self, data: bytes, index: int, batch: Batch, handlers: Handlers, spent: int
     ) -> Generator[None, None, int]:
-        """One batch, with a yield where a slice ends; `spent`, also returned, is what the slice has cost so far."""
+        """Applies one batch, yielding between slices. Takes and returns the cost of the current slice so far."""
         mine = (batch.member, batch.incarnation) == self._mine
         replies = self.replies.setdefault(batch.origin, []) if mine else []
         unpack = RECORD.unpack_from
         pack_reply = REPLY.pack
         record_bytes = RECORD.size
         sequence = batch.first_sequence
-        begun = sequence - self._requests_done  # the sequence less the request's place in the entry
+        begun = sequence - self._requests_done  # the sequence minus the request's position in the entry
         at = batch.records_at
         execute = self._checked()
         is_own = OWN if batch.origin == APPLY else b""
         while at < batch.end:
             length, op, flags, user_bytes = unpack(data, at)
             at += record_bytes
-            if self._resume_at:  # executed, and committed, before this process began
+            if self._resume_at:  # applied and committed before this process started
                 self._resume_at -= 1
                 at += length
                 sequence += 1
@@ -319,28 +318,28 @@ class StateMachine:
         self.store.database.pending.update(rows)
 
     def check_read(self, op: int, asks: bytes, body: bytes) -> None:
-        """Whether `asks` (`pack_user`) may have the answer to a request that is not logged. Raises ApiError."""
+        """Authorizes a read-only request for the caller `asks` (`pack_user`). Raises ApiError."""
         if self.users.enabled:
             self.guard.check(op, asks, body)
 
     def _checked(self) -> CheckedHandler | None:
-        """What looks at each request before it is executed; None while nothing has to."""
+        """The wrapper that checks each request before execution, or None if no check is needed."""
         if self.alarms.any_active:
             return self._execute_under_alarm
         return self._execute_by_right if self.users.enabled else None
 
     def _execute_under_alarm(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
-        """Alarms come before rights (P1)."""
+        """Alarms are checked before permissions (P1)."""
         if op in CORRUPT_REFUSES:
             self._refuse_under_alarm(op, body)
         return self._execute_by_right(asks, op, body, handler) if self.users.enabled else handler(body)
 
     def _execute_by_right(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
-        """If whoever asks may have it."""
+        """Executes the request if the caller has permission."""
         if op != PUT:
             self.guard.check(op, asks, body)
             return handler(body)
-        request = PutRequest.FromString(body)  # by far the commonest: parsed once
+        request = PutRequest.FromString(body)  # the hot path: parse only once
         rights = self._rights(asks)
         key = request.key
         lease = request.lease
@@ -388,12 +387,12 @@ class StateMachine:
         self.membership.note_store_format(self.store.database.format)
         if self.users.enabled != was_enabled:
             told = REPLY.pack(USERS_SEQUENCE, 1, MORE) + bytes((self.users.enabled,))
-            for front in self._fronts:  # before the reply to this, and whatever follows it
+            for front in self._fronts:  # must precede this reply and all later ones
                 self.replies.setdefault(front, []).append(told)
         return self.store.header()
 
     def _authenticate(self, body: bytes) -> bytes:
-        """A user has said his password; the token's number is that of the entry (A10)."""
+        """Issues a token after a verified login; its suffix is the entry's index (A10)."""
         login = Login.FromString(body)
         self.users.check_login(login.name, login.hash)
         token = f"{login.prefix}.{self.applied_index + 1}"
@@ -424,7 +423,7 @@ class StateMachine:
         return self.store.header() + reply
 
     def _change_members(self, op: Op, body: bytes) -> bytes:
-        """The four changes of members answer alike (M2), but that an added one is also named by itself."""
+        """The four membership changes share a response format (M2); MemberAdd also returns the new member."""
         change = MemberChange.FromString(body)
         status = self.membership.check(op, change)
         if status is not None:
@@ -434,6 +433,6 @@ class StateMachine:
         members = self.membership.members()
         if op == Op.MEMBER_ADD:
             reply = MemberAddResponse(member=self.membership.get(change.ID), members=members).SerializeToString()
-        else:  # these three have one form with the reply to MemberList
+        else:  # same wire format as MemberListResponse
             reply = MemberListResponse(members=members).SerializeToString()
         return self.store.header(0) + reply

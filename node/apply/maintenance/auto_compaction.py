@@ -1,6 +1,6 @@
-"""When the leader compacts by itself: to the revision of one period ago, or to a number of revisions ago (C12-C15).
+"""The leader's auto-compaction policies: periodic and by revision count (C12-C15).
 
-Pure: `tick` takes the time and the store's revision, and says what to compact to, if anything.
+Pure: `tick` takes the time and the store's revision, and returns the revision to compact to, if any.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ SAMPLES_PER_INTERVAL: Final = 10
 
 
 class AutoCompactor(Protocol):
-    """Either mode."""
+    """The interface of both auto-compaction modes."""
 
     def tick(self, now_s: float, revision: int) -> int | None:
-        """The revision to compact to now, or None. Called at any rate; it keeps its own times."""
+        """The revision to compact to now, or None. May be called at any frequency."""
 
     def done(self, now_s: float, revision: int) -> None:
-        """The compaction to `revision` was agreed on. One that fails is asked for again at a later tick."""
+        """Records a committed compaction. A failed one is returned again by a later tick."""
 
 
 class PeriodicCompactor:
-    """Keeps the history of the last `period_s` seconds, sampled ten times per interval (of at most an hour)."""
+    """Periodic mode: retains `period_s` seconds of history, sampling ten times per interval (at most an hour)."""
 
     def __init__(self, period_s: float, now_s: float) -> None:
         self._interval_s = min(period_s, HOUR_S)
@@ -37,7 +37,7 @@ class PeriodicCompactor:
         self._last = 0
 
     def tick(self, now_s: float, revision: int) -> int | None:
-        """See AutoCompaction."""
+        """See AutoCompactor."""
         if now_s < self._next_sample_at:
             return None
         self._next_sample_at = now_s + self._sample_s
@@ -48,13 +48,13 @@ class PeriodicCompactor:
         return target
 
     def done(self, now_s: float, revision: int) -> None:
-        """See AutoCompaction."""
+        """See AutoCompactor."""
         self._last = revision
         self._due_at = now_s + self._interval_s
 
 
 class RevisionCompactor:
-    """Keeps the last `retention` revisions; looks every five minutes."""
+    """Revision mode: retains the last `retention` revisions, checking every five minutes."""
 
     def __init__(self, retention: int, now_s: float) -> None:
         self._retention = retention
@@ -62,7 +62,7 @@ class RevisionCompactor:
         self._last = 0
 
     def tick(self, now_s: float, revision: int) -> int | None:
-        """See AutoCompaction."""
+        """See AutoCompactor."""
         if now_s < self._due_at:
             return None
         self._due_at = now_s + REVISION_INTERVAL_S
@@ -70,12 +70,12 @@ class RevisionCompactor:
         return target if target > self._last else None
 
     def done(self, now_s: float, revision: int) -> None:
-        """See AutoCompaction."""
+        """See AutoCompactor."""
         self._last = revision
 
 
 def of_settings(settings: config.AutoCompaction, now_s: float) -> AutoCompactor | None:
-    """Automatic compaction as the flags want it; None when it is off (C14)."""
+    """The configured compactor, or None if auto-compaction is disabled (C14)."""
     if not settings.enabled:
         return None
     if settings.mode is config.CompactionMode.PERIODIC:

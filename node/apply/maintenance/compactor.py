@@ -1,4 +1,4 @@
-"""The pace of compactions: slices short enough to hold nobody up, with pauses between them (C6)."""
+"""Paces MVCC compaction in the apply process: short slices with pauses, so that requests are not delayed (C6)."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from kvorum.node.apply.outbox import Outbox
 from kvorum.telemetry.log import Logger
 
 MOST_ROWS: Final = 100
-"""A slice: a row takes about 12 us, so 1 to 2 ms."""
+"""Rows per slice: 1 to 2 ms at about 12 us each."""
 
 SLOW_S: Final = 0.004
-"""A slice that takes longer (values of a mebibyte, a slow disk) is followed by one of half as many rows."""
+"""A slower slice (1 MiB values, a slow disk) halves the size of the next."""
 
 RETRY_S: Final = 1.0
-"""A slice that failed (a full or failing disk) is tried again after this."""
+"""Retry delay after a failed slice (a full or failing disk)."""
 
 
 class Compactor:
-    """Runs the compaction under way, and holds the replies that wait for its end.
+    """The scheduler of the current compaction; also holds the replies that wait for it to finish.
 
-    `batch_limit` rows are followed by a pause of `sleep_interval_s` in all, as the flags say.
+    It pauses for a total of `sleep_interval_s` per `batch_limit` rows.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Compactor:
         self._sleep_interval_s = sleep_interval_s
         self._most_rows = self._rows = min(batch_limit, MOST_ROWS)
         self._waiting: deque[tuple[int, int, int, bytes]] = deque()
-        self._began_at: float | None = None  # of the compaction under way
+        self._began_at: float | None = None  # start of the current compaction
         self._next_at = 0.0
         self._damage: ReadFailed | None = None
 
@@ -58,7 +58,7 @@ class Compactor:
         return None if self._compaction.idle or self._damage else self._next_at
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
-        """See PhysicalWaits. An empty part tells the front that the request itself is executed."""
+        """See CompactionWaiters. An empty part tells the front that the request itself is executed."""
         self._outbox.part(origin, sequence, b"")
         self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
 

@@ -1,7 +1,6 @@
-"""What the apply process proposes by itself: the ends and checkpoints of leases, automatic compactions, the NOSPACE
-alarm.
+"""Proposals that originate in apply: lease revocations and checkpoints, auto-compaction and the NOSPACE alarm.
 
-Nothing here insists: a proposal that is refused, or lost with a leader, is made again by whoever finds it due again.
+This module does not retry. If a proposal is rejected or lost in a leader change, its source proposes it again.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ FIRST_SEQUENCE: Final = 1
 
 
 class InternalProposals:
-    """Requests of apply's own, and the answers to them. What is not answered in `timeout_s` never will be.
+    """The sender of apply's own proposals. One without a response after `timeout_s` is considered lost.
 
-    `send(process, kind, payload)` is the links'; `now` is always monotonic seconds.
+    `send(process, kind, payload)` writes to the links; `now` is monotonic seconds.
     """
 
     def __init__(
@@ -50,8 +49,8 @@ class InternalProposals:
         self._timeout_s = timeout_s
         self._revoke_flags = URGENT if prioritises_revokes else 0
         self._next_sequence = FIRST_SEQUENCE
-        self._alarm: tuple[int, float] | None = None  # its sequence, and until when an answer may come
-        self._compactions: dict[int, tuple[int, float]] = {}  # by sequence: the revision, likewise
+        self._alarm: tuple[int, float] | None = None  # (sequence, deadline)
+        self._compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
 
     def revoke(self, lease_ids: Iterable[int]) -> None:
         """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
@@ -59,12 +58,12 @@ class InternalProposals:
         self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags)
 
     def checkpoint(self, leases: Iterable[tuple[int, int]]) -> None:
-        """So many seconds are left of these leases. The lessor asks again if need be."""
+        """Proposes lease checkpoints. The lessor retries if necessary."""
         found = [LeaseCheckpoint(ID=lease_id, remaining_TTL=left_s) for lease_id, left_s in leases]
         self._propose(Op.LEASE_CHECKPOINT, LeaseCheckpointRequest(checkpoints=found).SerializeToString())
 
     def raise_no_space(self, reason: str, now: float) -> None:
-        """This member has run out of space; once it has said so it waits for the answer."""
+        """Proposes the NOSPACE alarm, unless such a proposal is already in flight."""
         if self._alarm is not None and now < self._alarm[1]:
             return
         self._logger.warn("raising the NOSPACE alarm", reason=reason)
@@ -72,7 +71,7 @@ class InternalProposals:
         self._alarm = (self._propose(Op.ALARM, request.SerializeToString()), now + self._timeout_s)
 
     def compact(self, revision: int, now: float, *, leads: bool) -> None:
-        """Automatic compaction, at any rate: every member keeps the times, and the leader proposes (C12)."""
+        """Ticks auto-compaction, at any frequency. Every member keeps the schedule; the leader proposes (C12)."""
         if self._auto_compaction is None:
             return
         self._compactions = {sequence: asked for sequence, asked in self._compactions.items() if now < asked[1]}
@@ -83,7 +82,7 @@ class InternalProposals:
             self._compactions[self._propose(Op.COMPACT, body)] = (target, now + self._timeout_s)
 
     def on_replies(self, packed: Iterable[bytes], now: float) -> None:
-        """Answers to requests of these, from apply itself or from raft, which refuses what the log has no room for."""
+        """Handles responses from apply itself, or rejections from raft when the WAL's disk is full."""
         for reply in packed:
             sequence, _, code = REPLY.unpack_from(reply)
             if self._alarm is not None and sequence == self._alarm[0]:

@@ -37,7 +37,7 @@ def needs_rewrite(blobs: BlobUsage, table_bytes: int) -> bool:
 
 
 class Reclaimer:
-    """`run` migrates rows in slices; `tick` starts and collects the thread that rewrites files."""
+    """The background space reclaimer. `run` migrates rows in slices; `tick` manages the thread that rewrites files."""
 
     def __init__(self, store: Store, host: Host, logger: Logger) -> None:
         self._database = store.database

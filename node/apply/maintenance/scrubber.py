@@ -1,4 +1,4 @@
-"""Reads the store's history once after each start, so that damage shows in health before a client needs those rows."""
+"""Scrubs the store's history once after startup, so that health checks report corruption before a client hits it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROW_BYTES: Final = 300
 
 
 class Scrubber:
-    """One pass. The start itself has read the other tables; the database reports errors to health."""
+    """One pass over the history. Startup has read the other tables; the database reports errors to StoreHealth."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

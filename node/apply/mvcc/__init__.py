@@ -1,1 +1,1 @@
-"""The multi-version key-value store."""
+"""The multi-version (MVCC) key-value store on RocksDB."""

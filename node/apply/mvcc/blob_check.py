@@ -27,7 +27,7 @@ class BlobCheck:
         self._steps = self._check(files)
 
     def advance(self, size_bytes: float) -> bool:
-        """Reads about so much more; True when the pass has ended."""
+        """Reads about `size_bytes` more; returns True when the pass is complete."""
         with self._lock:
             for read_bytes in self._steps:
                 size_bytes -= read_bytes

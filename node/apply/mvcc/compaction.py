@@ -1,9 +1,9 @@
-"""Compaction: what a compacted revision lets go is deleted in slices, in the background.
+"""MVCC compaction: deletes obsolete key versions in background slices.
 
-A version is let go when a later one of its key stands at or below the compacted revision; a tombstone below it, too,
-but not one exactly at it (behaviour.md C4, C5). Each such version has its successor among the rows written since the
-compaction before, so a compaction walks those and looks up each one's predecessor. If they are a large part of the
-store, one scan of the versions table is cheaper. Either way the cost is proportional to the writes since.
+A version is obsolete if its key has a later version at or below the compacted revision. So is a tombstone below that
+revision, but not one exactly at it (C4, C5). The successor of each obsolete version was written since the previous
+compaction, so a compaction walks those rows and looks up their predecessors. If they are a large part of the store, one
+scan of the versions table is cheaper. Either way the cost is proportional to the writes since.
 """
 
 from collections import deque
@@ -30,12 +30,12 @@ from kvorum.node.apply.mvcc.rows import (
     versions_of,
 )
 
-# The hashes kept, and the compactions that wait: beyond, the newest takes the place of the one before it.
+# Limit on retained hashes and on queued compactions. In a full queue, a new compaction replaces the last.
 _HASHES: Final = 10
 _WAITING: Final = 16
 
 SCAN_FACTOR: Final = 10
-"""About so many rows of the versions table are scanned in the time that one row of history is walked."""
+"""Walking one history row costs about as much as scanning this many rows of the versions table."""
 
 _SCHEDULED: Final = Struct(">q")
 _FINISHED: Final = Struct(">qQ")
@@ -49,9 +49,9 @@ class _Target(NamedTuple):
 
 
 class Compaction:
-    """The compactions of one database, one after the other; those found scheduled at start are resumed (C8).
+    """The compaction queue of one database. An unfinished compaction resumes at startup (C8).
 
-    `compacted_revision` is the one scheduled last (-1: none), `finished_revision` the last whose rows are gone.
+    `compacted_revision` is the last one scheduled (-1: none), `finished_revision` the last one completed.
     """
 
     def __init__(self, database: Database) -> None:
@@ -86,7 +86,7 @@ class Compaction:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is scheduled that is not finished."""
+        """Whether all scheduled compactions have finished."""
         return not self._waiting
 
     @property
@@ -99,10 +99,10 @@ class Compaction:
         return next((stored for stored in self._hashes if stored.revision == revision), None)
 
     def step(self, rows: int) -> bool:
-        """Do one slice of about `rows` rows, 12 us each, with one write of its own; True when idle.
+        """Compacts about `rows` rows (12 us each) in a separate write; returns True when idle.
 
-        Does nothing while the batch that scheduled it is not committed. Raises the database's error; the slice is then
-        repeated by the next call.
+        Does nothing until the batch that scheduled it is committed. After a database error, the next call retries the
+        slice.
         """
         if not self._waiting or COMPACTION_SCHEDULED in self._database.pending:
             return not self._waiting
@@ -124,7 +124,7 @@ class Compaction:
         return not self._waiting
 
     def release(self) -> None:
-        """Let go of the view of the database that a hash in progress holds; it begins anew with the next step."""
+        """Releases the database view of a hash in progress; the next step restarts the hash."""
         self._hash_run = None
 
     def _walk_slice(self, target: _Target, count: int) -> bool:

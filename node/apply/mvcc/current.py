@@ -1,7 +1,7 @@
-"""The live keys: an ordered index of all of them, and a bounded cache of what they hold.
+"""The MVCC store's live keys: an ordered in-memory index and a bounded cache of their rows.
 
-The index is exact and always in memory: existence, order, ranks (so counts) and the first live key of a range come from
-it without touching the database. The cache saves the 3.8 us of a database read for keys in use.
+The index is exact, so existence, order, ranks, counts and the first key of a range need no database access. The cache
+saves a 3.8 us database read for hot keys.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,7 +16,7 @@ from kvorum.node.apply.mvcc.pointers import HISTORY_ROW, POINTER, load_all
 from kvorum.node.apply.mvcc.rows import CURRENT
 from kvorum.pb.mvcc_pb2 import KeyValue
 
-# What an entry costs beside the KeyValue: a tuple with its numbers, the key, two bytes headers, a dict slot.
+# Overhead per entry besides the KeyValue: the tuple and its ints, the key, two bytes headers, a dict slot.
 _ENTRY_BYTES: Final = 400
 
 _VALUES_BYTES: Final = 4 << 20
@@ -35,10 +35,10 @@ def entry_of(stored: bytes) -> Entry:
 
 
 class CurrentKeys:
-    """Index and cache over the `current` table of a database, the batch being built included.
+    """The index and cache over the `current` table, including the uncommitted batch.
 
-    The cache has two generations: when the young one has its half of the bytes it becomes the old one, and what is
-    read from there moves back. So a hit costs one dict look-up and nothing is kept in order.
+    The cache has two generations. The young one becomes the old one when it reaches half the capacity, and hits in the
+    old one are promoted. A hit costs one dict lookup, with no LRU bookkeeping.
     """
 
     __slots__ = ("_database", "_half_bytes", "_old", "_values", "_values_bytes", "_young", "_young_bytes", "index")
@@ -98,12 +98,12 @@ class CurrentKeys:
         return entry
 
     def add(self, key: bytes, entry: Entry) -> None:
-        """Set a key that is not live."""
+        """Inserts a new key."""
         self.index.add(key)
         self._remember(key, entry)
 
     def replace(self, key: bytes, entry: Entry) -> None:
-        """Set a live key."""
+        """Updates a live key."""
         previous = self._young.get(key)
         if previous is None:
             self._old.pop(key, None)
@@ -115,7 +115,7 @@ class CurrentKeys:
                 self._rotate()
 
     def delete(self, key: bytes) -> None:
-        """Take away a live key."""
+        """Deletes a live key."""
         self.index.remove(key)
         self._old.pop(key, None)
         entry = self._young.pop(key, None)

@@ -1,8 +1,8 @@
-"""The database under the store: one RocksDB, and the operations of the batch that is being built.
+"""The RocksDB backend of the MVCC store, with its uncommitted write batch.
 
-Writes gather in `pending`, a dict of rows, and reach RocksDB in one atomic write together with the cursor. RocksDB's
-own log is off: after a crash the data and the cursor are a prefix of what was written, and raft sends the rest again.
-A failed write consumes RocksDB's WriteBatch but not `pending`, so it can be repeated.
+Writes accumulate in the dict `pending` and reach RocksDB atomically with the cursor. RocksDB's own WAL is disabled:
+after a crash, data and cursor are a prefix of the writes, and raft replays the rest. A failed write consumes RocksDB's
+WriteBatch but not `pending`, so it can be retried.
 
 A RocksDB iterator that meets an error just becomes invalid, as at the end of its range; only `status()` tells the two
 apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan here uses the raw iterator. All reads
@@ -41,11 +41,11 @@ ROWS_END: Final = b"\xff"
 USERS_FORMAT: Final = 2
 POINTERS_FORMAT: Final = 3
 FORMAT: Final = POINTERS_FORMAT
-"""The newest format of a store that this release reads. 1: keys, leases, members, alarms; 2: users and roles, too;
-3: large values are stored once, in blob files.
+"""The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
+once, in blob files.
 
-A store names the least format that covers what it holds. So members of two releases can share it, and the older one can
-take it back, until something is used that the older does not know.
+A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
+is used that the older release lacks.
 """
 
 _MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
@@ -57,16 +57,16 @@ _BLOB_GC: Final = "enable_blob_garbage_collection"
 _BLOB_BYTES: Final = "rocksdb.live-blob-file-size"
 
 _CURSOR: Final = Struct(">QQQqQ")
-"""Of format 1. A later one appends its number, which releases that do not know it cannot read."""
+"""The cursor row in format 1. Later formats append their number, which older releases fail to parse."""
 
 
 class NewerFormat(Exception):
-    """The store was written by a later release, and holds what this one does not know."""
+    """A later release wrote the store in a format that this one does not support."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """How far the raft log is applied: every entry up to `index`, and `requests_done` requests of the next one."""
+    """The applied position in the Raft log: all entries up to `index`, plus `requests_done` requests of the next."""
 
     index: int = 0
     requests_done: int = 0
@@ -74,7 +74,7 @@ class Cursor:
 
 
 class Position(NamedTuple):
-    """The cursor row: what one atomic write has brought the store to."""
+    """The cursor row: the store's state after one atomic write."""
 
     cursor: Cursor
     revision: int
@@ -116,7 +116,7 @@ class View:
 
 
 class BlobUsage(NamedTuple):
-    """Of all blob files. Garbage is deleted values in files that also hold live ones."""
+    """Space usage of all blob files. Garbage is deleted values in files that also hold live ones."""
 
     files: int
     size_bytes: int
@@ -124,17 +124,17 @@ class BlobUsage(NamedTuple):
 
 
 class Database:
-    """RocksDB opened at `path`, raising the database's own exception where it cannot be.
+    """A RocksDB instance at `path`. Raises RocksDB's own exception if it cannot be opened.
 
-    `read_only` changes no file of RocksDB's, but rocksdict rewrites its own `rocksdict-config.json`. To prevent that,
-    pass a directory that `link_files` has filled as `links`.
+    `read_only` changes no RocksDB file, but rocksdict rewrites its own `rocksdict-config.json`. To prevent that, pass a
+    directory that `link_files` has filled as `links`.
     """
 
     on_read_error: Callable[[ReadFailed], None] | None = None
     """Called with every read error before it is raised."""
 
     format: int
-    """The least format that covers what the store holds."""
+    """The lowest format that covers the store's contents."""
 
     def __init__(self, path: str, *, read_only: bool = False, links: str = "") -> None:
         assert read_only or not links
@@ -185,14 +185,14 @@ class Database:
         return Position(Cursor(index, requests_done, term), revision, row_bytes)
 
     def need_format(self, number: int) -> None:
-        """The batch being built holds what came with this format: from its commit on no earlier release opens it."""
+        """Raises the format with the pending batch. After the commit, earlier releases cannot open the store."""
         assert number <= FORMAT
         self.format = max(self.format, number)
 
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def get(self, row: bytes) -> bytes | None:
-        """The value of a row as the batch being built leaves it; None when there is none."""
+        """The value of a row, including uncommitted writes; None if it is absent."""
         if row in self.pending:
             return self.pending[row]
         try:
@@ -219,13 +219,13 @@ class Database:
         return values
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Rows of [start, end) in order, as they stand now: later writes do not show. 0.4 us a row."""
+        """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row."""
         rows = self.committed(start, end)
         changed = sorted(item for item in self.pending.items() if start <= item[0] < end)
         return overlay(rows, changed) if changed else rows
 
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """As `scan`, the values alone: 0.3 us a row."""
+        """As `scan`, but values only: 0.3 us per row."""
         if self.pending and any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))
         options = _up_to(end)
@@ -257,7 +257,7 @@ class Database:
             pass
 
     def seeker(self) -> Seeker:
-        """A raw iterator over what is committed now. Let go of it soon: it holds files, and the lock after close."""
+        """A raw iterator over the committed rows. Release it soon: it pins files, and the lock even after close."""
         return Seeker(self._db.iter(self._read_options), self._check)
 
     # The callers create the iterators, which fixes their view before the first row is taken. An iterator points into
@@ -327,7 +327,7 @@ class Database:
         self.position = position
 
     def write_in_subprocess(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Write rows at once, beside the batch being built: for the slices of a compaction."""
+        """Writes rows immediately, bypassing the pending batch. Used for compaction slices."""
         self._write(rows)
 
     def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
@@ -374,7 +374,7 @@ class Database:
         return cursor
 
     def checkpoint(self, path: str) -> None:
-        """Hard links of the files at `path`, which must not exist; flushes first what is not."""
+        """Flushes, then hard-links the files into `path`, which must not exist."""
         Checkpoint(self._db).create_checkpoint(path)
 
     # The next three take long: call them from a thread.
@@ -444,7 +444,7 @@ class Database:
 
     @property
     def table_bytes(self) -> int:
-        """Of the SST files."""
+        """The size of the SST files."""
         return self._property("rocksdb.live-sst-files-size")
 
     @property
@@ -455,7 +455,7 @@ class Database:
 
     @property
     def unflushed_bytes(self) -> int:
-        """What memory alone holds: about what the next flush writes."""
+        """The size of the memtables: roughly what the next flush writes."""
         return self._property("rocksdb.cur-size-all-mem-tables")
 
     @property

@@ -1,7 +1,7 @@
-"""Which keys of a range have changed since a past revision.
+"""Tracks the keys of a range that changed since a past revision, to speed up paginated MVCC reads.
 
 All pages of a list read the revision of its first page. Their delta is retained between them, so that each page reads
-only the history written since the page before.
+only the history written since the previous one.
 """
 
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 
 MAX_DELTAS: Final = 64
 MAX_BYTES: Final = 64 << 20
-"""Of all retained deltas together; the least recently used are dropped."""
+"""Total size limit of retained deltas; the least recently used are evicted."""
 
 IDLE_S: Final = 30.0
 
@@ -37,12 +37,12 @@ class Delta:
         self.size_bytes = 0
         self.idle_since: float | None = None
         self._changed = SortedList()
-        # A key is listed once for each time.
+        # A key appears once per occurrence.
         self._created = SortedList()
         self._deleted = SortedList()
 
     def advance(self, rows: int) -> bool:
-        """Reads up to so many rows of history; True when it has reached the current revision."""
+        """Reads up to `rows` history rows; returns True on reaching the current revision."""
         start, end = self.start, self._end
         slice_bytes = 0
         for row, kv in self._database.scan(self.position, HISTORY_END):
@@ -93,7 +93,7 @@ class Delta:
 
 
 class Deltas:
-    """The deltas of recent reads."""
+    """A cache of the deltas of recent reads."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

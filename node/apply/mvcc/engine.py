@@ -1,4 +1,4 @@
-"""How RocksDB is configured and opened, and which files it has."""
+"""RocksDB options, opening and file handling for the MVCC store."""
 
 import errno
 import os

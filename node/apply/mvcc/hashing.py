@@ -1,8 +1,7 @@
-"""HashKV and Hash: checksums over the store, a slice at a time over one consistent view.
+"""HashKV and Hash: checksums of the MVCC store, computed in slices over one consistent view.
 
-HashKV is CRC-32C over the bytes `key` and then key and value of every history row that a compaction to the compacted
-revision leaves, up to the asked revision (behaviour.md H1 to H5). Whether that compaction has deleted its rows yet
-makes no difference.
+HashKV is CRC-32C over the bytes `key`, then the key and value of every history row that survives compaction, up to the
+requested revision (H1 to H5). It does not depend on whether compaction has deleted its rows yet.
 """
 
 from collections.abc import Iterator
@@ -22,7 +21,7 @@ _SLICE_BYTES: Final = 2 << 20
 
 
 class KeyValueHash(NamedTuple):
-    """What HashKV answers: comparable between members where all but `hash` is equal (H10)."""
+    """A HashKV result. Two members' hashes are comparable if all other fields are equal (H10)."""
 
     hash: int
     compact_revision: int
@@ -38,11 +37,11 @@ class KeyValueHash(NamedTuple):
 
 
 class HashRun:
-    """HashKV at `revision`, the store being compacted at `compacted`; the view is that of creation.
+    """A HashKV computation at `revision` of a store compacted at `compacted`, on a view fixed at creation.
 
-    A row at or below the compacted revision counts when it is its key's last version up to the asked one and no
-    tombstone. If no key at all lives at the asked revision, that rule is off (H5), and what the compaction leaves
-    counts: as long as no live key is found both sums are kept.
+    A row at or below the compacted revision counts if it is its key's last version up to `revision` and not a
+    tombstone. If no key is live at `revision`, all rows that survive compaction count instead (H5), so both sums are
+    maintained until a live key is found.
     """
 
     __slots__ = (
@@ -62,14 +61,14 @@ class HashRun:
         self._seeker = database.seeker()
         self._revision = max(revision, 0).to_bytes(8, "big")
         self._compacted = max(compacted, 0).to_bytes(8, "big")
-        # Nothing lies at or below 0, so before a compaction there is nothing to decide.
+        # Before the first compaction both rules give the same result.
         self._live = compacted <= 0
         self._sum: int = google_crc32c.value(_TABLE_NAME)
         self._sum_if_dead = self._sum
         self.result = KeyValueHash(0, compacted, revision)
 
     def step(self, rows: int) -> bool:
-        """Read up to `rows` rows, or 2 MiB; True when `result` stands."""
+        """Reads up to `rows` rows or 2 MiB; returns True when `result` is final."""
         kept: list[bytes] = []
         kept_if_dead: list[bytes] = []
         slice_bytes = 0
@@ -123,7 +122,7 @@ class HashRun:
 
 
 class StorageHash:
-    """Hash (H12): every table but the meta rows. Depends on how far compaction and migration have come; for tests."""
+    """A Hash computation (H12) over all but the meta rows. For tests: it varies with compaction and migration."""
 
     __slots__ = ("_rows", "sum")
 
@@ -132,7 +131,7 @@ class StorageHash:
         self.sum: int = google_crc32c.value(b"")
 
     def step(self, rows: int) -> bool:
-        """Read up to `rows` rows; True when `sum` stands."""
+        """Reads up to `rows` rows; returns True when `sum` is final."""
         chunk = list(islice(self._rows, rows))
         self.sum = google_crc32c.extend(
             self.sum, b"".join(row + value for row, value in chunk if not row.startswith(META))

@@ -1,4 +1,4 @@
-"""Past events for watchers that catch up: whole revisions, a slice at a time."""
+"""Reads past events from the MVCC store for unsynced watchers, in slices of whole revisions."""
 
 from bisect import bisect_right
 from collections.abc import Generator, Iterable
@@ -23,7 +23,7 @@ STEP_ROWS: Final = 2048
 
 
 class KeyRanges:
-    """A union of key ranges, to ask of many keys whether they lie in it."""
+    """A union of key ranges with a fast membership test."""
 
     __slots__ = ("_ends", "_starts")
 
@@ -127,6 +127,6 @@ def load_previous(events: list[Event], view: View) -> Generator[None, None, None
 
 
 def _last_of_each(changes: list[Change]) -> list[Change]:
-    """What a compaction to the revision of these changes leaves of them, whether it has deleted its rows yet or not."""
+    """The changes that survive a compaction at their revision, whether or not it has deleted its rows yet."""
     last = {change[1]: position for position, change in enumerate(changes)}
     return [change for position, change in enumerate(changes) if last[change[1]] == position]

@@ -1,4 +1,4 @@
-"""Iterators over the rows of the database."""
+"""Error-checking and merging iterators over the RocksDB rows of the MVCC store."""
 
 from collections.abc import Callable, Iterable, Iterator
 
@@ -28,7 +28,7 @@ class Seeker:
 def overlay(
     rows: Iterable[tuple[bytes, bytes]], changed: Iterable[tuple[bytes, bytes | None]], *, back: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """`rows` with `changed` laid over them, both sorted (`back`: downwards); None in `changed` takes a row away."""
+    """Merges `changed` over `rows`, both sorted (descending with `back`). None in `changed` deletes a row."""
     changes = iter(changed)
     change = next(changes, None)
     for item in rows:

@@ -1,4 +1,4 @@
-"""The keys and their versions: what every part of the store reads, and the two writes it knows."""
+"""The shared state of the MVCC store (keys, versions, revisions) and its two primitive writes, put and delete."""
 
 from typing import Final, Protocol
 
@@ -20,26 +20,26 @@ _HISTORY_KEY_BYTES: Final = 1 + MARK_BYTES
 
 
 class Leases(Protocol):
-    """What the store asks of the leases. It calls `attach` and `detach` while it executes, in the log's order."""
+    """The store's interface to the lessor. `attach` and `detach` are called during execution, in log order."""
 
     def exists(self, lease_id: int) -> bool:
-        """Whether a put may name the lease."""
+        """Whether the lease exists."""
 
     def attach(self, key: bytes, lease_id: int) -> None:
-        """The key belongs to the lease from now on."""
+        """Attaches a key to a lease."""
 
     def detach(self, key: bytes, lease_id: int) -> None:
-        """The key, attached to the lease until now, has left it."""
+        """Detaches a key from its lease."""
 
 
 class Keyspace:
-    """Live keys and history over one database, with the batch that is being built.
+    """The live keys and history of one database, including the uncommitted batch.
 
-    `revision` is that of the last change executed, whether committed or not; `committed_revision` that of the last
-    commit. History up to `compacted_revision` may be gone.
+    `revision` is the last executed revision, `committed_revision` the last committed one. History up to
+    `compacted_revision` may be deleted.
 
-    `history_bytes` are the keys and values of the rows of history and versions that were ever written; `live_bytes`
-    those of the live keys, each counted with its whole KeyValue. Neither depends on the format.
+    `history_bytes` is the size of all history and version rows ever written; `live_bytes` is that of the live keys,
+    each with its full KeyValue. Neither depends on the store format.
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
-"""Which version of each key a past revision sees.
+"""MVCC reads at a past revision: finds the version of each key that was visible then.
 
-A recent revision is the current table with the keys changed since (`deltas.py`) looked up in history. If that delta
-would cost more than the range itself, all versions in the range are scanned instead.
+For a recent revision, the current table is read and the keys changed since (`deltas.py`) are looked up in history. If
+that delta would cost more than the range itself, all versions in the range are scanned instead.
 """
 
 from collections.abc import Iterator
@@ -31,7 +31,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 
 BACK_ROWS: Final = 500
-"""A delta may read so many rows of history, and as many again for every `_KEYS_PER_BUDGET` live keys of its range."""
+"""History rows that a delta may read, plus as many for every `_KEYS_PER_BUDGET` live keys in its range."""
 
 MAX_SKIPPED: Final = 2000
 """Uncommitted rows, and keys created since, are skipped outside of slices. More of either need the scan."""
@@ -42,10 +42,10 @@ _CHUNK_ROWS: Final = 100
 
 
 class PastScan:
-    """The history rows that were live in [start, end) at revision `at`, in key order, found a slice at a time.
+    """A sliced scan for the history rows that were live in [start, end) at revision `at`, in key order.
 
-    It reads every version of every key of the range, 0.5 us each, from one consistent view: later writes and
-    compactions do not show.
+    It reads every version in the range (0.5 us each) from one consistent view, unaffected by later writes and
+    compactions.
     """
 
     __slots__ = ("_at", "_best", "_key", "_versions", "rows")
@@ -139,7 +139,8 @@ def values_of(database: Database, rows: list[bytes]) -> Iterator[bytes]:
 
 
 class PastRange:
-    """[start, end) at revision `at`. Call `advance` until it is ready, then `count` and `stored` before any write."""
+    """A read of [start, end) at revision `at`. `advance` until ready, then call `count` and `stored` before any
+    write."""
 
     def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None, at: int, limit: int, page: int) -> None:
         """Only the first `limit` keys will be read. `page` is the number of keys in one response."""
@@ -161,7 +162,7 @@ class PastRange:
         return self._scan is not None
 
     def advance(self, rows: int) -> bool:
-        """Reads up to so many rows; True when it is ready. Raises Compacted."""
+        """Reads up to `rows` rows; returns True when ready. Raises Compacted."""
         if self._scan is not None:
             return self._scan.advance(rows)
         if self._at < self._keyspace.compacted_revision:

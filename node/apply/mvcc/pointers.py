@@ -19,7 +19,7 @@ _HEAD: Final = Struct(f">BB{1 + MARK_BYTES}sI")
 _HEAD_BYTES: Final = _HEAD.size
 
 HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
-"""Of a pointer."""
+"""The bytes of a pointer that hold the history row."""
 
 _BATCH_BYTES: Final = 768 << 10
 
@@ -30,7 +30,7 @@ def pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
 
 
 def has_pointer(rows: list[bytes]) -> bool:
-    """Whether any of these stored rows is one."""
+    """Whether any of these stored rows is a pointer."""
     return bool(rows) and max(rows)[0] == POINTER
 
 

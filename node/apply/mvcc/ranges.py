@@ -1,6 +1,6 @@
-"""Range: one request over one consistent view of the keys, at once or in slices.
+"""Executes Range requests on one consistent view of the MVCC store, in one step or in slices.
 
-The steps are the API's (behaviour.md R12): read, filter, sort, cut to the limit, strip the values.
+The order is etcd's (R12): read, filter, sort, apply the limit, strip the values.
 """
 
 from collections.abc import Callable, Iterator
@@ -28,7 +28,7 @@ _DESCEND: Final = RangeRequest.SortOrder.DESCEND
 
 _CHUNK_ROWS: Final = 100
 _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
-# Up to so many rows each is looked up alone, for the cache; above, one scan is cheaper (5 us, then 0.2 us a row).
+# Up to this many rows use cached point lookups; above it one scan is cheaper (5 us, then 0.2 us per row).
 _LOOK_UPS: Final = 2
 
 _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
@@ -60,10 +60,10 @@ def key_values(keyspace: Keyspace, request: RangeRequest, stored: Iterator[bytes
 
 
 class RangeRead(SlicedRead):
-    """A RangeRequest being answered. `step` until it returns the RangeResponse, which begins with `header`.
+    """A Range request in progress. Call `step` until it returns the RangeResponse, which starts with `header`.
 
-    The view is that of the moment of creation. A past revision that is compacted while the read runs may end it with
-    Compacted. `rows` estimates the work.
+    The view is fixed at creation. A read of a past revision may fail with Compacted if that revision is compacted
+    meanwhile. `rows` estimates the work.
     """
 
     __slots__ = (
@@ -101,10 +101,10 @@ class RangeRead(SlicedRead):
         self._limit = request.limit if request.limit > 0 else ALL_ROWS
         self._filter = has_filters(request)
         self._keep_lease = request.sort_target == _VALUE
-        # The reply in parts, joined once: copying 3 MiB again costs a millisecond. Of a long one, pieces are joined on
-        # the way, so that the last slice does not get long.
+        # The reply is joined once, since copying 3 MiB costs a millisecond. A large reply is joined into chunks as it
+        # grows, to keep the last slice short.
         self._parts = [header]
-        self._loose_bytes = 0  # of the parts, at least
+        self._loose_bytes = 0  # lower bound on the size of the parts
         self._joined: list[bytes] = []
         self._kept = self._read_rows = self._read_bytes = 0
         self._output_rows = self._output_bytes = 0
@@ -116,8 +116,8 @@ class RangeRead(SlicedRead):
         self._reverse = request.sort_order == _DESCEND
         self._sorted_chunks: list[list[tuple[Any, bytes]]] = []
         self._sorted: Iterator[tuple[Any, bytes]] | None = None
-        # How many rows to take of the range. A filter may drop any number of them; a sort needs all, but without an
-        # order only the first limit + 1 are read, in key order, and sorted then: the API's quirk (R14).
+        # Rows to read. A filter or a sort needs all of them. But with a sort target and no order, etcd reads only the
+        # first limit + 1 in key order and sorts those (R14).
         self._read_limit = ALL_ROWS
         if not self._filter:
             if self._sort_key is None:
@@ -183,7 +183,7 @@ class RangeRead(SlicedRead):
 
     @property
     def expected_bytes(self) -> int:
-        """See Reading: the size of the reply, but a sort holds all that it reads."""
+        """See SlicedRead: the size of the reply, but a sort holds all that it reads."""
         if self._past is not None or self._sort_key is not None:
             return self.scanned_bytes
         rows = min(self._limit, self._output_rows * self.rows // (self._read_rows or 1))
@@ -197,7 +197,7 @@ class RangeRead(SlicedRead):
         return self._read_bytes * self.rows // (self._read_rows or 1)
 
     def step(self, rows: int) -> bytes | None:
-        """Work off about `rows` rows, or 2 MiB; the RangeResponse when that was the last slice."""
+        """Processes about `rows` rows or 2 MiB; returns the RangeResponse after the last slice."""
         pieces = self.pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
@@ -222,11 +222,11 @@ class RangeRead(SlicedRead):
         return self._response()
 
     def _read(self, rows: int) -> bool:
-        """Read a slice, filter it, and emit it or keep it for the sort; True when all that is wanted is read."""
+        """Reads and filters a slice, then emits it or buffers it for sorting. Returns True when reading is done."""
         slice_bytes = 0
         while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= WHOLE_BYTES):
             kvs: list[bytes] = []
-            if not self._chunk_rows:  # a hundred rows may be 150 MiB: the others are taken to be as large as the first
+            if not self._chunk_rows:  # a hundred rows can be 150 MiB, so estimate from the first
                 kvs += islice(self._source, 1)
                 self._chunk_rows = _rows_of(len(kvs[0])) if kvs else _CHUNK_ROWS
             chunk_rows = self._chunk_rows
@@ -325,7 +325,7 @@ class RangeRead(SlicedRead):
 
 
 def _rows_of(size_bytes: int) -> int:
-    """How many rows of this size are taken at once."""
+    """The number of rows of this size per chunk."""
     return min(_CHUNK_ROWS, 1 + _PIECE_BYTES // (size_bytes + 1))
 
 
@@ -334,5 +334,5 @@ def range_at_once(keyspace: Keyspace, request: RangeRequest, header: bytes) -> b
     read = RangeRead(keyspace, request, header)
     while True:
         response = read.step(ALL_ROWS)
-        if response is not None:  # a slice ends at its bytes too
+        if response is not None:  # slices also have a byte limit
             return response

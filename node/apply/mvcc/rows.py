@@ -1,6 +1,6 @@
-"""Where each row of the store lies in the database: the tables and their keys.
+"""The RocksDB key layout of the MVCC store.
 
-A table is a one-byte prefix. The three tables of keys and their bytes:
+A table is a one-byte prefix. Three tables hold user keys:
 
 - history `k` + main (8 bytes, big-endian) + `_` + sub (8 bytes) [+ `t` for a tombstone]: the KeyValue message
 - current `c` + user key: the KeyValue message of a live key, or a pointer into history (`pointers.py`)
@@ -10,11 +10,11 @@ A table is a one-byte prefix. The three tables of keys and their bytes:
 The prefix `K` is reserved for further keyspaces (`K` + id + table + row). Pointers hold no such prefix, so adding them
 rewrites no row.
 
-A restore that skips revisions leaves a history row without a value, and its version row of the empty key: only hashes
-and files see them.
+A restore that bumps the revision leaves a history row without a value, and a version row for the empty key. Only hashes
+and exported files include them.
 
-A `revision mark` below is the 17 bytes main + `_` + sub, the same in all tables. History without its prefix is the
-row format that HashKV is defined over (behaviour.md H2, H3).
+A *revision mark* is the 17 bytes main + `_` + sub, the same in all tables. HashKV is defined over history rows without
+their prefix (H2, H3).
 """
 
 import struct
@@ -38,7 +38,7 @@ COMPACTION_FINISHED: Final = META + b"compaction-finished"
 TOMBSTONE: Final = b"t"
 MARK_BYTES: Final = 17
 TOMBSTONE_ROW_BYTES: Final = 1 + MARK_BYTES + 1
-"""Of the key of a history row."""
+"""The key length of a tombstone's history row."""
 
 _MARK: Final = struct.Struct(">QcQ")
 _KEY_END: Final = b"\0\x01"
@@ -55,21 +55,21 @@ def main_of(row: bytes) -> int:
 
 
 def history_from(main: int) -> bytes:
-    """The least possible history row of a main revision."""
+    """The lower bound of a main revision's history rows."""
     return HISTORY + main.to_bytes(8, "big")
 
 
 def versions_of(key: bytes) -> bytes:
-    """What all version rows of a key begin with.
+    """The common prefix of a key's version rows.
 
-    A zero byte becomes 00 ff and the key ends with 00 01, so that rows sort by user key first, then by revision, also
-    when one key is the beginning of another.
+    A zero byte is escaped as 00 ff and the key ends with 00 01, so rows sort by user key and then by revision, even if
+    one key is a prefix of another.
     """
     return VERSIONS + key.replace(b"\0", b"\0\xff") + _KEY_END
 
 
 def versions_from(key: bytes) -> bytes:
-    """The least possible version row of any key >= `key`."""
+    """The lower bound of the version rows of keys >= `key`."""
     return VERSIONS + key.replace(b"\0", b"\0\xff")
 
 

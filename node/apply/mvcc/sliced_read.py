@@ -1,4 +1,4 @@
-"""Replies that take time."""
+"""The interface of long MVCC reads, which run in slices so that they do not block other requests."""
 
 from abc import ABC, abstractmethod
 from typing import Final
@@ -9,7 +9,7 @@ front for 10 ms each time that it is copied."""
 
 
 class SlicedRead(ABC):
-    """A reply that is worked out in slices, while others are served."""
+    """A read that builds its reply incrementally."""
 
     __slots__ = ()
 
@@ -20,9 +20,9 @@ class SlicedRead(ABC):
 
     @abstractmethod
     def step(self, rows: int) -> bytes | None:
-        """Work off about so many rows, of 0.3 to 5 us each, or 2 MiB of them; the reply when that was all.
+        """Processes about `rows` rows (0.3 to 5 us each) or 2 MiB; returns the reply when complete.
 
-        Raises what the request may raise. Not to be called again after either.
+        Raises the request's API errors. Do not call it again after a reply or an error.
         """
 
     def pieces(self, rows: int) -> list[bytes] | None:

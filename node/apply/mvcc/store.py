@@ -1,8 +1,7 @@
-"""The store as the apply process sees it: requests and replies as the bytes of the API's messages.
+"""The MVCC store's interface to the apply process: serialized API requests in, serialized responses out.
 
-Writes execute at once in memory, and readers see them at once; `commit` brings all of them and the cursor to the
-database in one atomic write. When that write fails, nothing is lost: the same `commit` can be tried again, and reads
-go on meanwhile.
+Writes execute in memory and are immediately visible to reads; `commit` writes them and the cursor to RocksDB
+atomically. A failed commit loses nothing: it can be retried, and reads continue meanwhile.
 """
 
 from collections.abc import Iterable
@@ -42,20 +41,20 @@ __all__ = ["SlicedRead", "Store"]
 CACHE_BYTES: Final = 32 * MIB
 
 EMPTY_BYTES: Final = 16 << 10
-"""What a database without a key takes: its manifest, its settings, the member's own rows."""
+"""The size of a database without keys: manifest, options and member metadata."""
 
 HASHED_KEYS: Final = 10_000
 HASHED_BYTES: Final = 4 * MIB
 """Up to this much live data every compaction leaves a hash (H8), which reads the whole store."""
 
-_LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the position that it belongs to, and the number
+_LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the matching Position, then live bytes
 
-# A range of up to so many rows is answered at once: about a millisecond.
+# A range of up to this many rows is served in one step, about a millisecond.
 SMALL_ROWS: Final = 1000
 
 
 class _Hashing(SlicedRead):
-    """A checksum: steps `run` until it is done, then takes the body from it."""
+    """A SlicedRead that computes a hash."""
 
     __slots__ = ("_header", "_run")
 
@@ -68,7 +67,7 @@ class _Hashing(SlicedRead):
 
 
 class _Ready(SlicedRead):
-    """A reply that is there already."""
+    """A SlicedRead whose reply is already complete."""
 
     __slots__ = ("_reply",)
 
@@ -80,16 +79,16 @@ class _Ready(SlicedRead):
 
 
 class Store:
-    """The multi-version store over one database.
+    """The MVCC store over one database.
 
-    The requests were checked (`kvorum.node.check`); what can still fail raises `ApiError` before anything is written.
+    Requests must be validated (`kvorum.node.check`). Any remaining failure raises `ApiError` before the first write.
     """
 
     def __init__(
         self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int = CACHE_BYTES
     ) -> None:
-        """Load the index of live keys: 0.3 us a key, and once after an earlier release 0.4 us and the time it takes to
-        read their values."""
+        """Loads the key index: 0.3 us per key. The first start after an earlier release takes 0.4 us per key and also
+        reads the values."""
         self.database = database
         keys, live_bytes = _live_keys(database)
         self.compaction = Compaction(database)
@@ -110,16 +109,16 @@ class Store:
 
     @property
     def revision(self) -> int:
-        """That of the last change executed; 1 is the empty store."""
+        """The last executed revision; 1 for an empty store."""
         return self.keyspace.revision
 
     @property
     def compacted_revision(self) -> int:
-        """Below it nothing can be read; -1 before the first compaction."""
+        """The oldest readable revision; -1 before the first compaction."""
         return self.keyspace.compacted_revision
 
     def set_term(self, raft_term: int) -> None:
-        """From now on headers carry this term."""
+        """Sets the Raft term for response headers."""
         self._headers = Headers(self._headers.identity._replace(raft_term=raft_term))
 
     def header(self, revision: int | None = None) -> bytes:
@@ -131,7 +130,7 @@ class Store:
     def put(self, request: bytes, read: tuple[PutRequest, bytes, int] | None = None) -> bytes:
         """PutRequest to PutResponse. Raises LeaseNotFound, KeyNotFound.
 
-        Who has looked at the request before gives it parsed, with its key and lease: each field read takes 0.05 us.
+        A caller that has parsed the request passes it in `read` with its key and lease: a field access costs 0.05 us.
         """
         if read is None:
             message = PutRequest.FromString(request)
@@ -185,9 +184,9 @@ class Store:
         return self._headers.put_in_txn(revision)
 
     def delete_keys(self, keys: Iterable[bytes]) -> bool:
-        """Delete those of the keys that live, as one transaction in the order given; whether there was any.
+        """Deletes the existing keys in one transaction, in the given order; returns whether any existed.
 
-        For a revoked lease, whose keys come sorted (L20).
+        Used to revoke a lease, whose keys are sorted (L20).
         """
         writing = WriteTxn(self.keyspace)
         for key in keys:
@@ -244,7 +243,7 @@ class Store:
     # --- reads -------------------------------------------------------------------------------------------------------
 
     def range(self, request: bytes) -> bytes:
-        """RangeRequest to RangeResponse, at once. Raises FutureRev, Compacted."""
+        """RangeRequest to RangeResponse, in one step. Raises FutureRev, Compacted."""
         key = lone_key(request)
         if key is not None:
             return self.get(key)
@@ -307,7 +306,7 @@ class Store:
         return _Hashing(self.header(), StorageHash(self.database))
 
     def history(self, from_revision: int, **options: Any) -> tuple[list[Event], int]:
-        """`history_steps`, run to its end."""
+        """Runs `history_steps` to completion."""
         steps = self.history_steps(from_revision, **options)
         while True:
             try:
@@ -325,7 +324,7 @@ class Store:
         ranges: KeyRanges | None = None,
         want_prev: bool = False,
     ) -> HistorySteps:
-        """Past events from `from_revision` on, as `read_history` says. Raises Compacted."""
+        """Past events starting at `from_revision`; see `read_history`. Raises Compacted."""
         return read_history(
             self.database,
             from_revision,
@@ -342,23 +341,23 @@ class Store:
     def sizes(self) -> tuple[int, int]:
         """dbSize and dbSizeInUse in bytes.
 
-        The first is what the database takes of the disk, or will when memory is written to it. The second is what
-        remains after compaction, each version counted once with its key and revision: what the quota counts.
+        The first is the size on disk, including unflushed memtables. The second counts each uncompacted version once,
+        with its key and revision; the quota applies to it.
         """
         size_bytes = self.database.size_bytes
         kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
         return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, kept_bytes)
 
     def close(self) -> None:
-        """Close the database. Whatever was not committed is gone; raft has it. Drop all readings before."""
+        """Closes the database and discards uncommitted writes, which the WAL has. Release all sliced reads first."""
         self.compaction.release()
         self.database.close()
 
 
 def _live_keys(database: Database) -> tuple[list[bytes], int]:
-    """All live keys, and the bytes of their rows.
+    """All live keys and the total size of their rows.
 
-    An earlier release counts those with all others alone, and leaves the number behind that was kept before it.
+    Earlier releases do not maintain that total, so the stored one may be stale.
     """
     position = database.position
     known = database.get(LIVE_BYTES)
@@ -375,10 +374,9 @@ def _live_keys(database: Database) -> tuple[list[bytes], int]:
 
 
 def lone_key(request: bytes) -> bytes | None:
-    """The key of a RangeRequest that holds nothing but a short key, and maybe `serializable`.
+    """The key of a RangeRequest that has only a short key and, optionally, `serializable`.
 
-    Such a request is the commonest of all, and read off its bytes in 0.25 us; parsing and asking for 13 fields costs
-    1.2 us.
+    This most common request is decoded directly in 0.25 us; parsing it and reading 13 fields costs 1.2 us.
     """
     size = len(request)
     if size > 2 and request[0] == 10:

@@ -1,4 +1,4 @@
-"""RangeStream: a range in messages of growing size, all of one revision."""
+"""Executes RangeStream on the MVCC store: a range at one revision, in messages of growing size."""
 
 from collections.abc import Iterator
 from heapq import merge
@@ -21,14 +21,12 @@ _MESSAGE_BYTES: Final = 4 << 20
 
 
 class RangeStream:
-    """A RangeStream being answered: `step` gives its messages, `done` says that the last was given.
+    """A RangeStream in progress. `step` returns its messages; `done` is set after the last.
 
-    All messages show one revision: the asked one or, with 0, that of creation (RS5). Between steps it may hold a view
-    of the database; `release` lets go of it, for a stream whose client does not read, at the price of a scan of past
-    versions when it goes on.
+    All messages show the requested revision or, for 0, the revision at creation (RS5). The stream may hold a database
+    view between steps. `release` drops it when the client stalls, at the cost of scanning past versions on resume.
 
-    Asked for another target than the key, without an order, it sorts ascending as a Range does (R14): first it gathers
-    all it needs.
+    A sort target other than the key, without an order, sorts ascending as Range does (R14), after buffering the rows.
     """
 
     __slots__ = (
@@ -77,7 +75,7 @@ class RangeStream:
         self.done = False
 
     def step(self, rows: int) -> bytes | None:
-        """Work off up to `rows` rows; a RangeStreamResponse when one is complete. Raises Compacted (RS11)."""
+        """Processes up to `rows` rows; returns a RangeStreamResponse once one is complete. Raises Compacted (RS11)."""
         assert not self.done
         if self._sorted is None:
             if self._source is None and not self._open(rows):
@@ -106,7 +104,7 @@ class RangeStream:
         return self._message()
 
     def _gather(self, rows: int) -> bool:
-        """Read up to `rows` of what is to be sorted; True when that was all. Of a limited range it is one row more."""
+        """Buffers up to `rows` rows for sorting, limit + 1 in total if limited. Returns True when done."""
         assert self._source is not None and self._sort_key is not None
         limit = self._request.limit
         wanted = min(self._count, limit + 1) if limit > 0 else self._count
@@ -127,7 +125,7 @@ class RangeStream:
         return True
 
     def release(self) -> None:
-        """Let go of the view of the database."""
+        """Releases the database view."""
         self._source = None
         self._past = None
         if self._chunk:
@@ -153,7 +151,7 @@ class RangeStream:
 
     def _counted(self, count: int) -> None:
         if self._count >= 0:
-            return  # opened again: what is left is known
+            return  # reopened: the remaining count is known
         self._count = count
         limit = self._request.limit
         self._left = 0 if self._request.count_only else min(count, limit) if limit > 0 else count

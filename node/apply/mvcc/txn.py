@@ -1,8 +1,7 @@
-"""Transactions: compares, the checks before the first write, and the operations of the branch taken.
+"""Executes transactions on the MVCC store: compares, validation, then the chosen branch.
 
-The path through nested transactions is fixed by compares against the state before the whole transaction (behaviour.md
-T10); then every operation on it is checked against that same state (T19); only then is anything written, and from there
-on nothing can fail.
+All compares, including nested ones, are evaluated against the state before the transaction (T10). Every operation on
+the resulting path is validated against the same state (T19). Only then do writes begin, and they cannot fail.
 """
 
 from collections.abc import Iterator
@@ -27,9 +26,9 @@ _MOD: Final = Compare.CompareTarget.MOD
 _VALUE: Final = Compare.CompareTarget.VALUE
 _LEASE: Final = Compare.CompareTarget.LEASE
 
-# What an absent key compares as (T13, T14).
+# The values of an absent key in a compare (T13, T14).
 _ABSENT: Final[Entry] = (b"", 0, 0, 0, 0)
-# Deleting so few keys, each is looked up alone, for the cache; above, one scan is cheaper.
+# Deleting up to this many keys uses cached point lookups; above it one scan is cheaper.
 _LOOK_UPS: Final = 4
 
 
@@ -50,18 +49,18 @@ class WriteTxn:
         self.main = keyspace.revision + 1
         self.sub = 0
         self.changes: list[Change] = []
-        # Each key's stored row before the transaction: what events of a key written twice show as previous (WE10).
+        # Each key's row before the transaction: the prev_kv of events for a key written twice (WE10).
         self._before: dict[bytes, bytes | None] = {}
 
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
-        """Write a key; returns its entry before."""
+        """Writes a key; returns its previous entry."""
         previous = self._keyspace.current.get(key)
         kv = self._keyspace.put(key, value, lease, self.main, self.sub, previous)
         self._changed(False, key, kv, previous)
         return previous
 
     def delete(self, key: bytes, range_end: bytes, *, prev_kv: bool) -> tuple[int, list[bytes]]:
-        """Delete a range in key order (D3); returns the number of keys and, when asked, their KeyValues."""
+        """Deletes a range in key order (D3); returns the count and, with `prev_kv`, the KeyValues."""
         current = self._keyspace.current
         start, end = interval(key, range_end)
         first, last = current.ranks(start, end)
@@ -89,10 +88,9 @@ class WriteTxn:
 
 
 def plan(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
-    """Evaluate the compares, and check every operation on the path taken.
+    """Evaluates the compares and validates every operation on the chosen path.
 
-    Raises what the first operation that fails has wrong: a put LeaseNotFound or KeyNotFound, a range FutureRev or
-    Compacted.
+    Raises the first error: LeaseNotFound or KeyNotFound for a put, FutureRev or Compacted for a range.
     """
     path = _resolve(keyspace, request)
     for operation in _operations(path):
@@ -138,7 +136,7 @@ def check_put(keyspace: Keyspace, request: PutRequest) -> None:
 
 
 def _check_range(keyspace: Keyspace, revision: int) -> None:
-    # Unlike in a range of its own, a negative revision is not the current one here but a small one (T22).
+    # Unlike in a standalone Range, a negative revision does not mean the current one (T22).
     if revision == 0:
         return
     if revision > keyspace.revision:
@@ -195,9 +193,9 @@ def _result_holds(result: int, difference: int) -> bool:
 
 
 def put_values(keyspace: Keyspace, request: PutRequest) -> tuple[bytes, int]:
-    """The value and the lease that a put writes, those it ignores taken from the key as it is (PU2 to PU4).
+    """The value and lease that a put writes, resolving ignore_value and ignore_lease (PU2 to PU4).
 
-    A key that an earlier operation of the same transaction deleted has neither.
+    A key deleted earlier in the same transaction has neither.
     """
     previous = keyspace.current.get(request.key)
     value = request.value
@@ -238,7 +236,7 @@ def _put(keyspace: Keyspace, request: PutRequest, writing: WriteTxn) -> bytes:
 
 
 def prev_kv_field(keyspace: Keyspace, request: PutRequest, previous: Entry | None) -> bytes:
-    """Field 2 of a PutResponse: the key before, when asked for and there was one (PU7)."""
+    """Field 2 of a PutResponse: the previous KeyValue, if requested and present (PU7)."""
     if not request.prev_kv or previous is None:
         return b""
     return repeated(b"\x12", [keyspace.current.load(previous[0])])

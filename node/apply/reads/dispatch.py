@@ -1,6 +1,6 @@
-"""Requests that need no log: ranges, lease questions, hashes, members.
+"""Dispatches the apply process's requests that bypass the Raft log: ranges, lease queries, hashes, member lists.
 
-Small work is answered at once, long work in slices: see `kvorum.node.apply.reads.sliced`.
+Short reads are served immediately and long ones in slices (`sliced.py`).
 """
 
 from __future__ import annotations
@@ -43,33 +43,31 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 TURN_S: Final = 0.004
-"""The reads of one front in one turn take about this; what is left waits for the next turn."""
+"""Time budget per front and loop iteration; remaining reads wait for the next."""
 
 TURN_BYTES: Final = WHOLE_BYTES
-"""Their turn also ends at this size of replies."""
+"""The corresponding budget in reply bytes."""
 
 LOOK: Final = 15
-"""The clock is looked at before every 16th range: for each it would add 5 % to a get."""
+"""Check the clock before every 16th range; checking each time would add 5 % to a get."""
 
 FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE})
-"""What other members' fronts may ask here."""
+"""Operations that other members may forward to the leader."""
 
 MAX_FORWARDS: Final = 10_000
-"""Frames of forwarded questions that wait for their turn."""
+"""Limit on queued frames of forwarded requests."""
 
 INDEX_DIGITS: Final = 20
-"""Of the largest index."""
+"""Decimal digits in the largest index."""
 
 Parked = tuple[bytes, int, bool, float]
-"""A frame, how far it is answered, whether the store holds all that was acknowledged before it came, and when that
-was."""
+"""A frame, the offset served so far, whether the store has all writes acknowledged before it, and its arrival time."""
 
 
 class ReadDispatcher(SlicedReads):
-    """Answers READS frames into the outbox; `run` goes on with the long ones.
+    """The dispatcher that serves READS frames into the outbox; `run` continues long reads.
 
-    `now` is a monotonic clock, `run_in_thread` is `Host`'s. What has to wait for others fails after
-    `request_timeout_s`.
+    `now` and `run_in_thread` come from `Host`. Reads that depend on other members fail after `request_timeout_s`.
     """
 
     def __init__(
@@ -87,7 +85,7 @@ class ReadDispatcher(SlicedReads):
         tokens: SimpleTokens,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
-        """`on_defragment` is told when a defragmentation begins and when it has ended."""
+        """`on_defragment` is called when a defragmentation starts and when it finishes."""
         super().__init__(machine, outbox, figures, now, run_in_thread, times, max_request_bytes, on_defragment)
         self._leadership = leadership
         self._tokens = tokens
@@ -107,21 +105,21 @@ class ReadDispatcher(SlicedReads):
             Op.USER_LIST: lambda _body: self._said(users.names()),
             Op.ROLE_GET: lambda body: self._said(users.permissions_of(AuthRoleGetRequest.FromString(body).role)),
             Op.ROLE_LIST: lambda _body: self._said(users.role_names()),
-            **{op: lambda _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},  # that was looked at before
+            **{op: lambda _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},  # already authorized
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
         }
 
     def on_frame(self, frame: Frame) -> None:
-        """Takes in the reads of a front: those that need a read index wait for one, the others for `answer`."""
+        """Queues a front's reads: linearizable ones for a read index, the others for `answer`."""
         if self._leadership.granted:
             self._park(frame.sender, frame.data, HEADER_BYTES, True, self._now())
         else:
             self._sort(frame.sender, frame.data, HEADER_BYTES)
 
     def on_forwards(self, frame: Frame) -> bool:
-        """Takes in what fronts of other members ask of the leader; they ask again for what is not answered.
+        """Queues requests forwarded by other members' fronts, which retry if they get no response.
 
-        False: it is not of that form, or too much waits, and it is dropped.
+        Returns False if the frame is dropped because it is malformed or the queue is full.
         """
         data = frame.data
         at = HEADER_BYTES + FORWARD.size
@@ -155,19 +153,19 @@ class ReadDispatcher(SlicedReads):
         parked.append((data, at, is_current, came_s))
 
     def release(self, ready: Iterable[PendingReads]) -> None:
-        """These have what they waited for, and wait for `answer` now."""
+        """Queues reads for `answer` that no longer wait for a read index."""
         for reader, data, at, until in ready:
             self._park(reader, data, at, True, until - self._request_timeout_s)
 
     def fail(self, given_up: Iterable[PendingReads], status: Status) -> None:
-        """These get no read index. A range with a fault of its own gets the error of that (P1)."""
+        """Fails reads that got no read index. An invalid range gets its validation error instead (P1)."""
         for reader, data, at, _ in given_up:
             data = self._without_faulty(reader, data, at)
             for sequence, _, _, _ in _records(data, at):
                 self._outbox.fail(reader, sequence, *status)
 
     def _without_faulty(self, reader: Reader, data: bytes, at: int) -> bytes:
-        """Answers the ranges that can only fail; the others are returned, after `data[:at]`."""
+        """Rejects invalid ranges and returns the other records, prefixed with `data[:at]`."""
         kept = [data[:at]]
         for sequence, op, body, record in _records(data, at):
             status = _fault(body) if op == Op.RANGE else None
@@ -179,13 +177,13 @@ class ReadDispatcher(SlicedReads):
 
     @property
     def none_wait(self) -> bool:
-        """Whether nobody waits for more than `answer`: a read index, a lease, or a long read's next slice."""
+        """Whether no read is waiting for a read index, a lease or its next slice."""
         return not (self.read_index.waiting or self.leases.waits or self.long_reads)
 
     def answer(self) -> bool:
-        """Answers what came, for each front as far as it has credit for replies, and its share of the turn goes.
+        """Serves each front's queued reads, within its reply credit and time budget.
 
-        Returns whether there is more to answer at once.
+        Returns whether more can be served immediately.
         """
         more = False
         for front, parked in self._parked.items():
@@ -204,7 +202,7 @@ class ReadDispatcher(SlicedReads):
         return more
 
     def _begin_turn(self) -> float:
-        """Returns when it ends."""
+        """Returns the deadline."""
         self._turn_bytes = 0
         return self._now() + TURN_S
 
@@ -219,7 +217,7 @@ class ReadDispatcher(SlicedReads):
         return False
 
     def _answer(self, front: Reader, parked: Parked, until: float) -> int:
-        """Answers what is left of a frame while there is time; returns the offset of the first read not answered."""
+        """Serves the rest of a frame until the deadline; returns the offset of the first unserved read."""
         data, at, is_current, came_s = parked
         replies: list[bytes] = []
         begin_range = self._machine.store.begin_range
@@ -257,16 +255,16 @@ class ReadDispatcher(SlicedReads):
                         read = begin_range(body)
                     else:
                         key = lone_key(body)
-                        if key is not None and asks != known_asks:  # mostly one user asks for much at a time
+                        if key is not None and asks != known_asks:  # consecutive reads usually share a user
                             for_get = users.rights(asks).for_get
                             known_asks = asks
                         if key is not None and for_get(key) & 1:
-                            read = get(key)  # the commonest: read off its bytes once
+                            read = get(key)  # the hot path: decoded only once
                         else:
                             guard.check(RANGE, asks, body)
                             read = begin_range(body)
-                    if type(read) is not bytes:  # isinstance asks the abstract class first: 0.2 us
-                        # Begun once more when its turn comes: until then this view would grow old.
+                    if type(read) is not bytes:  # isinstance on an abstract class costs 0.2 us
+                        # Restart it when it is scheduled; this view would be stale by then.
                         self._later(
                             ReadRequest(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body)
                         )
@@ -313,7 +311,7 @@ class ReadDispatcher(SlicedReads):
         return at
 
     def _begin(self, ask: ReadRequest, is_current: bool) -> bytes | None:
-        """Work that may take several slices, or an answer that has to wait: then None."""
+        """Starts a read that may take several slices or have to wait; returns None in that case."""
         front, sequence, op, body, _, asks, _ = ask
         store = self._machine.store
         match op:
@@ -340,7 +338,7 @@ class ReadDispatcher(SlicedReads):
         return None
 
     def _find_token(self, front: Reader, sequence: int, body: bytes, is_current: bool) -> None:
-        """Whose a token is. One from an entry that may not be here yet is looked for again when it must be (A12)."""
+        """Looks up a token's user. If its entry may not be applied yet, retries after a read index (A12)."""
         text = body.decode()
         user = self._tokens.find(text, self._now())
         if user is not None:
@@ -367,12 +365,12 @@ class ReadDispatcher(SlicedReads):
         return users.revision.to_bytes(8, "little") + users.password_hash(body.decode())
 
     def _said(self, response: Message) -> bytes:
-        """A reply about users, which came without its header (A57)."""
+        """Adds the header to an auth response (A57)."""
         return self._machine.store.header() + response.SerializeToString()
 
 
 def _is_later(token: str, index: int) -> bool:
-    """Whether a simple token names an entry behind that index."""
+    """Whether a simple token was issued by an entry after `index`."""
     number = token.rpartition(".")[2]
     return number.isdecimal() and len(number) <= INDEX_DIGITS and int(number) > index
 
@@ -388,7 +386,7 @@ def _records(data: bytes, at: int) -> Iterator[tuple[int, int, bytes, bytes]]:
 
 
 def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[CompletedRead]:
-    """The ranges and transactions from offset `at` on that these packed replies answer."""
+    """Matches the ranges and transactions from offset `at` with their packed replies."""
     said = {}
     for packed in replies:
         sequence, _, code = REPLY.unpack_from(packed)
@@ -400,7 +398,7 @@ def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[Comple
 
 
 def _is_forward(data: bytes, at: int) -> bool:
-    """Whether `data[at:]` is one READ record after the other, of ops that may be forwarded: another member sent it."""
+    """Validates a peer's frame: `data[at:]` must be a sequence of READ records with forwardable ops."""
     while at + READ.size <= len(data):
         length, op, _, user_bytes, _ = READ.unpack_from(data, at)
         at += READ.size
@@ -411,7 +409,7 @@ def _is_forward(data: bytes, at: int) -> bool:
 
 
 def _fault(body: bytes) -> Status | None:
-    """What a RangeRequest is refused with wherever it is read, if anything."""
+    """The stateless validation error of a RangeRequest, if any."""
     try:
         check_range(RangeRequest.FromString(body))
     except ApiError as error:

@@ -1,8 +1,8 @@
-"""Questions about leases that only the leader's apply can answer, since it keeps the time: keep-alive, time to live.
+"""Serves LeaseKeepAlive and LeaseTimeToLive in the leader's apply process, which tracks lease expiry.
 
-A question that comes to another member is answered with ELSEWHERE: the front that asked finds the leader. At the
-leader a question may have to wait: until its term's first entry is applied, until a quorum confirms that it still
-leads, until a revoke under way is decided, or, for a lease not known here, for what was granted at other members.
+Other members respond with ELSEWHERE, and the front forwards the request to the leader. There it may wait for the first
+entry of the term, for a quorum to confirm leadership, for a revocation in flight or, if the lease is unknown, for
+grants made through other members.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 MAX_WAITING: Final = 100_000
-"""Questions that wait here; what comes beyond is refused."""
+"""Limit on waiting requests; further ones are rejected."""
 
 
 class _Waiting(NamedTuple):
@@ -42,7 +42,7 @@ class _Waiting(NamedTuple):
 
 
 class LeaseReads:
-    """Answers into the outbox. `now` is a monotonic clock; what waits longer than `timeout_s` is given up."""
+    """The handler of lease queries. `now` is a monotonic clock; waiting requests fail after `timeout_s`."""
 
     def __init__(
         self,
@@ -64,36 +64,36 @@ class LeaseReads:
         self._waiting: list[_Waiting] = []
 
     def keep_alive(self, reader: Reader, sequence: int, body: bytes, asks: bytes, *, is_current: bool) -> None:
-        """Renews a lease. `is_current`: what was granted anywhere before the question came is applied here.
+        """Renews a lease. `is_current`: every grant that preceded the request is applied here.
 
-        One whose revoke is under way is answered when that is decided (L9). Raises DecodeError.
+        If a revocation is in flight, the response waits for it (L9). Raises DecodeError.
         """
         until = self._now() + self._timeout_s
         self._keep_alive(_Waiting(reader, sequence, Op.LEASE_KEEP_ALIVE, body, until, asks), is_current)
 
     def time_to_live(self, reader: Reader, sequence: int, body: bytes, asks: bytes) -> None:
-        """What is left of a lease. Raises DecodeError."""
+        """Responds with a lease's remaining TTL. Raises DecodeError."""
         until = self._now() + self._timeout_s
         self._time_to_live(_Waiting(reader, sequence, Op.LEASE_TIME_TO_LIVE, body, until, asks))
 
     def leases(self) -> bytes:
-        """The ids of all leases, as this member has them (L18)."""
+        """The IDs of all leases known to this member (L18)."""
         leases = [LeaseStatus(ID=lease_id) for lease_id in self._machine.lessor.leases()]
         return self._machine.store.header() + LeaseLeasesResponse(leases=leases).SerializeToString()
 
     @property
     def waits(self) -> bool:
-        """Whether a question waits for something to happen here."""
+        """Whether any request is waiting."""
         return bool(self._waiting)
 
     def retry(self) -> None:
-        """What was waited for may have happened, or have taken too long: asks again for all that wait."""
+        """Retries all waiting requests, which may now succeed or time out."""
         waiting = self._waiting
         if not waiting:
             return
         self._waiting = []
         for ask in waiting:
-            try:  # rights may have been taken away, or keys attached
+            try:  # permissions may have been revoked, or keys attached
                 self._machine.check_read(ask.op, ask.asks, ask.body)
             except ApiError as error:
                 self._outbox.fail(ask.reader, ask.sequence, *error.status)
@@ -116,7 +116,7 @@ class LeaseReads:
         if ttl_s == WAIT:
             if now < until:
                 self._wait(ask)
-            else:  # its front has given up; whoever keeps asking must not pile up here
+            else:  # the front has timed out; retries must not accumulate here
                 self._outbox.fail(reader, sequence, *errors.TIMEOUT)
         elif ttl_s or is_current or self._leadership.granted:
             self._figures.renewed_leases += ttl_s > 0
@@ -124,7 +124,7 @@ class LeaseReads:
             self._outbox.reply(reader, sequence, reply)
         elif not self._read_index.add(
             reader, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=asks), 0, now
-        ):  # which makes sure of an unknown lease first (L13)
+        ):  # which first confirms that an unknown lease does not exist (L13)
             self._outbox.fail(reader, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _time_to_live(self, ask: _Waiting) -> None:
@@ -141,17 +141,17 @@ class LeaseReads:
         self._outbox.reply(ask.reader, ask.sequence, self._machine.store.header() + response.SerializeToString())
 
     def _wait_to_lead(self, waiting: _Waiting, now: float) -> None:
-        """The lessor keeps no time here now: is that for a moment, or for another member?"""
+        """The lessor is not primary: waits if that is temporary, otherwise redirects or fails the request."""
         if not self._leadership.leads:
             self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
         elif now < waiting.until:
             self._wait(waiting)
-        elif isinstance(waiting.reader, bytes):  # another member's front goes on asking whoever leads
+        elif isinstance(waiting.reader, bytes):  # a remote front retries at the current leader
             self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
         else:
             self._outbox.fail(
                 waiting.reader, waiting.sequence, *NOT_PRIMARY
-            )  # it could not confirm in time that it still leads (L33)
+            )  # leadership was not confirmed in time (L33)
 
     def _wait(self, waiting: _Waiting) -> None:
         if len(self._waiting) < MAX_WAITING:

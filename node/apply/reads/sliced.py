@@ -1,5 +1,4 @@
-"""Reads that take long: each is a generator of slices of at most a few milliseconds, which the shell runs in turn with
-everything else."""
+"""Schedules long reads in the apply process as generators whose slices take at most a few milliseconds."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
 from kvorum.node.links.stats import Histogram
 
 Task = Iterator[bool]
-"""Yields after each slice: whether it can go on at once, or waits for a thread or for its front."""
+"""Yields after each slice: True if it can continue immediately, False if it waits for a thread or its front."""
 
 SLICE_ROWS: Final = 1000
 """A slice of long work: about a millisecond."""
@@ -38,12 +37,12 @@ STREAM_VIEW_S: Final = 1.0
 
 MAX_TASKS: Final = 64
 MAX_WAITING: Final = 1000
-"""Long reads under way at the same time, each with its view of the database, and those without one that wait for credit
-or a thread; those beyond begin later."""
+"""Limits on concurrent long reads with a database view, and on those without one that wait for credit or a thread.
+Further reads are queued."""
 
 
 class ReadRequest(NamedTuple):
-    """One read, and when it came."""
+    """A read request and its arrival time."""
 
     reader: Reader
     sequence: int
@@ -51,7 +50,7 @@ class ReadRequest(NamedTuple):
     body: bytes
     came_s: float
     asks: bytes
-    """Who does (`pack_user`); known only while users are on."""
+    """The caller (`pack_user`); set only while authentication is enabled."""
     flags: int
 
 
@@ -67,7 +66,7 @@ class _Flow:
 
 
 class SlicedReads:
-    """Those under way, and those that wait. Their answers go into the outbox."""
+    """The scheduler of running and queued long reads. Replies go to the outbox."""
 
     def __init__(
         self,
@@ -89,23 +88,23 @@ class SlicedReads:
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
         self._tasks: deque[Task] = deque()
-        self._queued: deque[Task] = deque()  # not begun
+        self._queued: deque[Task] = deque()  # not started
         self._flows: dict[tuple[Reader, int], _Flow] = {}
         self._defragment_asks: list[tuple[Reader, int]] = []
         self._defragmenting = False
 
     @property
     def open_reads(self) -> int:
-        """Long reads under way."""
+        """The number of running long reads."""
         return len(self._tasks)
 
     @property
     def long_reads(self) -> int:
-        """Those under way and those that wait to begin."""
+        """The number of running and queued long reads."""
         return len(self._tasks) + len(self._queued)
 
     def run(self, until: float) -> bool:
-        """Runs slices in turn until that time; returns whether there are more to run at once."""
+        """Runs slices round-robin until the deadline; returns whether more are runnable."""
         tasks = self._tasks
         queued = self._queued
         waiting: list[Task] = []
@@ -125,13 +124,13 @@ class SlicedReads:
         return more
 
     def close(self) -> None:
-        """Lets go of all views of the database; what was asked stays unanswered."""
+        """Releases all database views. Pending reads get no response."""
         self._tasks.clear()
         self._queued.clear()
         self._flows.clear()
 
     def _txn(self, ask: ReadRequest) -> bytes | None:
-        """The answer to a transaction that only reads; None: it comes later."""
+        """The response to a read-only transaction, or None if it follows later."""
         store = self._machine.store
         txn = TxnRead(store.keyspace, ask.body, store.header())
         while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= WHOLE_BYTES:
@@ -174,7 +173,7 @@ class SlicedReads:
         try:
             self._check_again(ask)
             reading = begin()
-            if isinstance(reading, bytes):  # what it asks for became less meanwhile
+            if isinstance(reading, bytes):  # the range has shrunk meanwhile
                 pieces = [reading]
             else:
                 rows = SAMPLE_ROWS
@@ -200,11 +199,11 @@ class SlicedReads:
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
             self._times.read_alone(came_s, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes))
-            del reading  # with its view of the database
+            del reading  # releases its database view
             yield from self._in_pieces(front, sequence, pieces, size_bytes)
 
     def _in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
-        """Sends a large reply piece by piece, and lets go of what is sent."""
+        """Sends a large reply in chunks, freeing each one once sent."""
         left = deque(filter(None, pieces))
         pieces.clear()
         at = 0
@@ -221,8 +220,8 @@ class SlicedReads:
             yield True
 
     def _check_again(self, ask: ReadRequest) -> None:
-        """What waited for its turn reads what is there now, so the rights of now count. Raises ApiError."""
-        if ask.asks:  # else users were off when it came
+        """Authorizes a queued read again, because it will see the current data. Raises ApiError."""
+        if ask.asks:  # otherwise authentication was disabled when it arrived
             self._machine.check_read(ask.op, ask.asks, ask.body)
 
     def _streamed(self, flow: _Flow) -> Task:
@@ -265,9 +264,9 @@ class SlicedReads:
         del self._flows[front, sequence]
 
     def _defragmented(self) -> Task:
-        """Defragment: RocksDB rewrites its files in a thread, and everything else goes on (MA18).
+        """Defragment: RocksDB rewrites its files in a thread while other requests continue (MA18).
 
-        Those that ask meanwhile are answered by the next run: it begins after they asked.
+        Requests that arrive meanwhile are served by the next run.
         """
         database = self._machine.store.database
         self._on_defragment(True)
@@ -280,7 +279,7 @@ class SlicedReads:
                 try:
                     database.flush()
                     database.defragment()
-                except Exception as error:  # the database's own; the client is told
+                except Exception as error:  # a database error, returned to the client
                     failures.append(describe(error))
 
             started = self._now()
@@ -296,4 +295,4 @@ class SlicedReads:
                 else:
                     self._outbox.reply(front, sequence, b"")
         self._defragmenting = False
-        self._on_defragment(False)  # before the turn's end, when the replies leave
+        self._on_defragment(False)  # before the replies are flushed

@@ -1,4 +1,4 @@
-"""A transaction that only reads, worked off in slices: its ranges may be as long as any other."""
+"""Executes read-only transactions in slices in the apply process, because their ranges can be large."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 
 
 class TxnRead(SlicedRead):
-    """A TxnRequest whose branches hold ranges alone, being answered. `rows` estimates the work.
+    """A read-only transaction in progress. `rows` estimates the work.
 
-    All its ranges show the moment of creation. `header` is the TxnResponse's.
+    All ranges share the view at creation. `header` is the TxnResponse header.
     """
 
     __slots__ = ("_done_bytes", "_parts", "_reads", "rows")
@@ -34,7 +34,7 @@ class TxnRead(SlicedRead):
 
     @property
     def expected_bytes(self) -> int:
-        """See Reading."""
+        """See SlicedRead."""
         return self._done_bytes + (self._reads[0].expected_bytes if self._reads else 0)
 
     @property
@@ -43,12 +43,12 @@ class TxnRead(SlicedRead):
         return self._done_bytes + (self._reads[0].scanned_bytes if self._reads else 0)
 
     def step(self, rows: int) -> bytes | None:
-        """As `SlicedRead.step`: some of one range."""
+        """As `SlicedRead.step`: processes part of one range."""
         pieces = self.pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
     def pieces(self, rows: int) -> list[bytes] | None:
-        """See Reading."""
+        """See SlicedRead."""
         reads = self._reads
         if reads:
             response = reads[0].pieces(rows)
@@ -58,6 +58,6 @@ class TxnRead(SlicedRead):
             size_bytes = sum(map(len, response))
             self._done_bytes += size_bytes
             size = varint(size_bytes)
-            # responses (3): a ResponseOp whose response_range (1) it is
+            # responses (3): a ResponseOp with response_range (1)
             self._parts += (b"\x1a" + varint(1 + len(size) + size_bytes) + b"\n" + size, *response)
         return None if reads else self._parts

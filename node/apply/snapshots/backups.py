@@ -1,7 +1,7 @@
-"""Snapshots for clients: a checkpoint, which a process of its own writes out as a file that fronts then stream.
+"""Creates backup files for the Snapshot RPC: a subprocess of apply exports a checkpoint, and a front streams it.
 
-One is made at a time. Whoever asks meanwhile is answered by the next, which begins after the ask and so holds all that
-the client was told; those who ask together share the file, each under a name that the front removes as it opens it.
+One export runs at a time. Requests that arrive meanwhile wait for the next, so a backup contains every write
+acknowledged before its request. They share the file, each under a name that the front unlinks after opening it.
 """
 
 from __future__ import annotations
@@ -24,39 +24,38 @@ from kvorum.node.snapshot_files import OUTGOING, Files
 from kvorum.telemetry.log import Logger
 
 Ask = tuple[int, int]
-"""Front, and its number of the ask."""
+"""(front, request number)."""
 
 
 class SizedDatabase(CheckpointSource, Protocol):
-    """The database."""
+    """The part of Database that backups need."""
 
     @property
     def pending(self) -> Mapping[bytes, bytes | None]:
-        """Changes that are executed and not written."""
+        """Executed but uncommitted changes."""
 
     @property
     def size_bytes(self) -> int:
-        """Files and memory together: more than the file takes, which has each key's versions once."""
+        """Files plus memtables: an upper bound on the backup, which stores each version once."""
 
 
 class ExportJob(Protocol):
-    """A file being written; `CheckpointWorker` is one."""
+    """An export in progress, such as a `CheckpointWorker`."""
 
     def result(self) -> bytes:
-        """Waits for its end. Raises CheckpointError."""
+        """Waits for completion. Raises CheckpointError."""
 
     def kill(self) -> None:
-        """Ends it at once."""
+        """Aborts the export."""
 
 
 def write_in_subprocess(checkpoint: str, path: str) -> ExportJob:
-    """Begins to write the file."""
+    """Starts the export."""
     return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path)
 
 
 class Backups:
-    """What fronts asked for. `run_in_thread`, `now` and `free_bytes` are `Host`'s; `took` is told the seconds of
-    each."""
+    """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`; `took` records durations."""
 
     def __init__(
         self,
@@ -83,7 +82,7 @@ class Backups:
         self._write = write
         self._files = files or Files()
         self._waiting: list[Ask] = []
-        self._asks: list[Ask] = []  # of the run under way
+        self._asks: list[Ask] = []  # served by the current run
         self._runs = 0
         self._job: Job | None = None
         self._failure = ""  # of the last run
@@ -92,16 +91,16 @@ class Backups:
 
     @property
     def busy(self) -> bool:
-        """Whether `poll` will have something to do, or to say."""
+        """Whether `poll` has work or results pending."""
         return self._job is not None or bool(self._waiting)
 
     def ask(self, front: int, number: int) -> None:
-        """A client wants a snapshot; fronts bound how many."""
+        """Queues a snapshot request; the fronts limit their number."""
         self._waiting.append((front, number))
 
     def poll(self) -> list[tuple[int, bytes]]:
-        """Fronts, and for each the payload of a BACKUP frame. It never blocks. To be called when all that was executed
-        is written, if the disk takes it: what is asked for begins here."""
+        """Starts queued requests and returns (front, BACKUP payload) for finished ones, without blocking. Call it after
+        attempting to commit all executed writes."""
         if self._job is None:
             self._begin()
             return []
@@ -117,7 +116,7 @@ class Backups:
         return answers
 
     def close(self) -> None:
-        """Gives up what is under way."""
+        """Aborts the export in progress."""
         self._closed = True
         if self._writing is not None:
             self._writing.kill()
@@ -130,7 +129,7 @@ class Backups:
             self._asks, self._waiting = self._waiting, []
             self._runs += 1
             self._failure = ""
-            # Clients may have read these. They are written when the disk has room.
+            # Clients may have read these changes, which are committed once the disk has space.
             is_behind = bool(self._database.pending)
             self._job = self._run_in_thread("backup", partial(self._make, is_behind))
 
@@ -138,7 +137,7 @@ class Backups:
         return f"{self._snap_path}/{NAME}{front}-{number}"
 
     def _make(self, is_behind: bool) -> None:
-        """In a thread of its own, which may not raise."""
+        """Runs in a thread and must not raise."""
         began = self._now()
         path = f"{self._snap_path}/{NAME}{self._runs}"
         checkpoint = f"{self._snap_path}/{OUTGOING}{NAME}{self._runs}"
@@ -148,7 +147,7 @@ class Backups:
             self._check_capacity()
             make_checkpoint(self._database, checkpoint, self._free_bytes())
             self._writing = self._write(checkpoint, path)
-            if self._closed:  # just before the line above
+            if self._closed:  # closed just before the line above
                 self._writing.kill()
             self._writing.result()
             for ask in self._asks:
@@ -158,7 +157,7 @@ class Backups:
             error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
             self._on_damage(error)
             self._failure = f"cannot create a snapshot: {describe(error)}"
-        except Exception as error:  # the database names the reason in its text alone
+        except Exception as error:  # rocksdict raises plain Exceptions
             self._failure = f"cannot create a snapshot: {error}"
             if not self._closed:
                 self._logger.error("cannot create a snapshot for a client", error=str(error))

@@ -1,11 +1,10 @@
-"""Checkpoints of the store for members that need one: made beside apply's turns, one at a time, when raft asks.
+"""Creates RocksDB checkpoints for lagging followers at raft's request, one at a time, in a thread of apply.
 
-RocksDB makes a checkpoint of hard links and so in milliseconds, but flushes first, and holds Python's lock all the
-while (36 ms for a memtable of 20 MiB). So a thread flushes before, without the lock, until little is left.
+A checkpoint consists of hard links and takes milliseconds, but RocksDB flushes first and holds the GIL throughout (36
+ms for a 20 MiB memtable). So the thread flushes beforehand, without the GIL, until little is left.
 
-Writes go on, so only the checkpoint itself knows what it holds: its cursor, and the members as of there. The cursor may
-lie inside an entry; the checkpoint then is one of the entry before, and whoever starts from it resumes inside the next
-entry, as after a crash.
+Writes continue, so the cursor and membership must be read from the checkpoint itself. If the cursor is inside an entry,
+the checkpoint has the previous entry's index, and the follower resumes within the next, as after a crash.
 """
 
 from __future__ import annotations
@@ -33,21 +32,21 @@ _TEXT_MAX_BYTES: Final = 2000
 
 
 class CheckpointSource(Protocol):
-    """The database."""
+    """The part of Database that checkpoints need."""
 
     @property
     def unflushed_bytes(self) -> int:
-        """What memory alone holds."""
+        """The size of the memtables."""
 
     def flush(self) -> Cursor:
         """Make everything committed durable."""
 
     def checkpoint(self, path: str) -> None:
-        """Hard links of the files at `path`."""
+        """Hard-links the files into `path`."""
 
 
 def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> None:
-    """Makes one at `path`, in a thread. Raises CheckpointError without room for it, and what the database raises."""
+    """Creates a checkpoint, in a thread. Raises CheckpointError if disk space is short, and database errors."""
     unflushed_bytes = database.unflushed_bytes
     if free_bytes < unflushed_bytes + RESERVE_BYTES:  # a flush that fails stops all writes for seconds
         raise CheckpointError(f"the disk has {free_bytes} bytes left, and {unflushed_bytes} must be flushed first")
@@ -59,7 +58,8 @@ def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> N
 
 
 class Checkpoints:
-    """What raft asked for, and what became of it. `run_in_thread`, `read`, `now` and `free_bytes` are `Host`'s."""
+    """Raft's checkpoint requests and their results. `run_in_thread`, `read`, `now` and `free_bytes` come from
+    `Host`."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class Checkpoints:
         free_bytes: Callable[[], int],
         took: Callable[[float], None],
     ) -> None:
-        """`took` is told how many seconds each has taken."""
+        """`took` receives the duration of each checkpoint in seconds."""
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
@@ -82,19 +82,19 @@ class Checkpoints:
         self._free_bytes = free_bytes
         self._took = took
         self._read = read
-        self._number = 0  # of the ask under way
-        self._waiting = 0  # of the ask after it; raft has forgotten any between them
+        self._number = 0  # the request in progress
+        self._waiting = 0  # the next request; raft has abandoned any in between
         self._job: Job | None = None
         self._answer = b""
         self._damage: ReadFailed | None = None
 
     @property
     def busy(self) -> bool:
-        """Whether `poll` will have something to say soon."""
+        """Whether a result is pending."""
         return self._job is not None
 
     def ask(self, number: int) -> None:
-        """Raft needs a checkpoint; begun at once unless one is being made."""
+        """Requests a checkpoint, which starts immediately unless one is in progress."""
         if self._job is None:
             self._number = number
             self._job = self._run_in_thread("checkpoint", self._make)
@@ -102,7 +102,7 @@ class Checkpoints:
             self._waiting = number
 
     def poll(self) -> bytes | None:
-        """The payload of a CHECKPOINT frame, once an ask is answered. It never blocks.
+        """Returns the payload of a CHECKPOINT frame once a request completes. Never blocks.
 
         Raises ReadFailed if the store is corrupt: only another leader can bring the follower up to date.
         """
@@ -119,19 +119,19 @@ class Checkpoints:
         return answer
 
     def close(self) -> None:
-        """Waits for what is under way."""
+        """Waits for the checkpoint in progress."""
         if self._job is not None:
             self._job.join()
             self._job = None
 
     def _make(self) -> None:
-        """In a thread of its own, which may not raise."""
+        """Runs in a thread and must not raise."""
         began = self._now()
         path = f"{self._snap_path}/{OUTGOING}{self._number}"
         try:
             make_checkpoint(self._database, path, self._free_bytes())
             contents = self._read(path)
-        except Exception as error:  # the database names the reason in its text alone
+        except Exception as error:  # rocksdict raises plain Exceptions
             self._logger.error("cannot create a snapshot for a follower", error=str(error))
             self._answer = self._failure(str(error))
             self._remove(path)

@@ -1,8 +1,7 @@
-"""The store as a file in the reference's own format, which the tools and servers of all its versions take.
+"""Exports the store as an etcd snapshot file (bbolt), which etcd's tools and servers of all versions accept.
 
-It holds the keys with their history, leases, users, roles and alarms, and how far the store is compacted. What belongs
-to the cluster that it comes from is left out (members, versions, the place in the log): a restored one would begin with
-it.
+It contains keys with their history, leases, users, roles, alarms and the compacted revision. Cluster metadata (members,
+versions, Raft index) is omitted so that a restored cluster does not inherit it.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ _READ_BYTES: Final = 1 << 20
 
 
 def write_backup(checkpoint: str, path: str) -> bytes:
-    """Writes a new file at `path`: the store that lies at `checkpoint`, then the SHA-256 of all that. Returns nothing.
+    """Exports the store at `checkpoint` to a new file at `path` and appends its SHA-256. The result is empty.
 
-    Raises OSError, and what the database raises.
+    Raises OSError and database errors.
     """
     database = Database(checkpoint, read_only=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
@@ -50,7 +49,7 @@ def write_backup(checkpoint: str, path: str) -> bytes:
 
 
 def write_store(file: BinaryIO, database: Database) -> None:
-    """Writes the same into an empty file that can seek."""
+    """As `write_backup`, into an empty seekable file."""
     write_database(file, buckets(database))
     file.seek(0)
     digest = sha256()
@@ -60,7 +59,7 @@ def write_store(file: BinaryIO, database: Database) -> None:
 
 
 def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
-    """All that its versions know, by name: their tools do not expect one to be missing."""
+    """The buckets of all etcd versions, sorted by name; etcd's tools expect each to exist."""
     yield b"alarm", sorted((alarm, b"") for _, alarm in database.committed(ALARM_TABLE, ALARM_TABLE_END))
     yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
     yield b"cluster", ()
@@ -72,7 +71,7 @@ def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
 
 
 def _leases(database: Database) -> Iterator[Row]:
-    """Their ids; the seconds that each was granted, and those left where a checkpoint has told them."""
+    """Each lease's ID, granted TTL and, if checkpointed, remaining TTL."""
     left_s = {row[1:]: left for row, left in database.committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)}
     for row, ttl_s in database.committed(LEASE_TABLE, LEASE_TABLE_END):
         lease_id = row[1:]
@@ -82,7 +81,7 @@ def _leases(database: Database) -> Iterator[Row]:
 
 
 def _compaction_marks(database: Database) -> Iterator[Row]:
-    """A compaction that is under way is finished by whoever opens the file."""
+    """The server that opens the file finishes any compaction in progress."""
     compaction = Compaction(database)
     for name, revision in ((FINISHED, compaction.finished_revision), (SCHEDULED, compaction.compacted_revision)):
         if revision >= 0:

@@ -1,4 +1,4 @@
-"""A store made of a file in the reference's own format: the way back from `backup_file`."""
+"""Builds a store from an etcd snapshot file (bbolt); the inverse of `etcd_export`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _BATCH_ROWS: Final = 3000
 _REVISION_END: Final = 1 << 63
 
 _SCHEDULED: Final = struct.Struct(">q")
-_FINISHED: Final = struct.Struct(">qQ")  # the revision, and how many bytes compactions have freed: here none
+_FINISHED: Final = struct.Struct(">qQ")  # the revision, and the bytes freed by compaction (0 here)
 
 
 class Buckets(Protocol):
@@ -50,7 +50,7 @@ class Buckets(Protocol):
 
 
 class EtcdImport:
-    """Fills the empty `database` from `file`; `keep` is then called for the rest."""
+    """An import of `file` into the empty `database`."""
 
     def __init__(self, file: Buckets, database: Database) -> None:
         self._file = file
@@ -60,10 +60,10 @@ class EtcdImport:
         self._row_bytes = 0
 
     def run(self, bump_revision: int, own_rows: Iterable[Row], cursor: Cursor) -> int:
-        """Takes over all that is in the file, beside `own_rows`; returns the revision.
+        """Imports the whole file and adds `own_rows`; returns the revision.
 
-        `bump_revision` above 0 moves the revision on by so much, and compacts all before it. Raises Damaged for a file
-        that no store can have written, and what the database raises. Only what is complete has a cursor.
+        A positive `bump_revision` advances the revision by that amount and compacts all earlier ones. Raises Damaged
+        for invalid contents, and database errors. Only a complete import has a cursor.
         """
         database = self._database
         database.need_format(POINTERS_FORMAT)
@@ -104,7 +104,7 @@ class EtcdImport:
         return self._revision
 
     def _rows_of(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
-        """What the store keeps of a version: itself, its place among those of its key, and the key as it is now."""
+        """The history, versions and current rows for one key version."""
         revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
         if len(revision_mark) < MARK_BYTES or revision_mark[8:9] != b"_" or tombstone not in (b"", TOMBSTONE):
             raise Damaged(f"bucket b'key' has the invalid row {row!r}")
@@ -129,19 +129,19 @@ class EtcdImport:
             current = None
         elif parsed.lease in leases:
             self._attached[key] = parsed.lease
-        elif parsed.lease:  # the lease is gone, and the key stays for ever
+        elif parsed.lease:  # the lease no longer exists, so the key becomes permanent
             parsed.lease = 0
             current = parsed.SerializeToString()
         return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
 
     def _skipped(self, row: bytes) -> list[Row]:
-        """What a restore that skips revisions leaves at the last of them, so that hashes tell it from others."""
+        """The placeholder rows at a bumped revision, which give the store a distinct hash."""
         version = versions_of(b"") + row
         self._row_bytes += 1 + len(row) + len(version)
         return [(HISTORY + row, b""), (version, b"")]
 
     def _read_leases(self) -> dict[int, StoredLease]:
-        """By id. Each begins anew, with all of its seconds unless a checkpoint says what was left."""
+        """Leases by ID. Each restarts with its full TTL unless it has a checkpoint."""
         leases = {}
         for row, value in self._file.rows(b"lease"):
             try:
@@ -167,7 +167,7 @@ class EtcdImport:
         return rows
 
     def _read_alarms(self) -> list[Row]:
-        """They stay on, under the ids of the members that they concern, until somebody disarms them."""
+        """Alarms stay active, under their original member IDs, until they are disarmed."""
         alarms = Alarms([])
         rows: list[Row] = []
         for row, _ in self._file.rows(b"alarm"):

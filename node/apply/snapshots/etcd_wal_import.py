@@ -1,8 +1,7 @@
-"""What the log of a stopped etcd has beyond its database, executed on the store that was made of that database.
+"""Replays a stopped etcd member's WAL onto the store imported from its database, for migration.
 
-Its requests mean what ours mean, and those that it refused are refused here again, for the same reasons. So each is
-executed as one of our own log would be, under the index of its entry. Only rights are those that the release looked at
-which wrote the log: what it did and answered stays done.
+etcd's requests have the same semantics and errors as kvorum's, so each is applied like a native entry with the same
+index. Permission checks follow the etcd release that wrote the entry, so that every acknowledged write is preserved.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ from kvorum.pb.etcd_log_pb2 import LogEntry, LoggedRequest, OldRequest
 from kvorum.pb.internal_pb2 import ClusterVersion
 
 FRAME_BYTES: Final = 1 << 20
-"""So many bytes of entries are executed and written together."""
+"""Bytes of entries per commit."""
 
 LEASE_TTL_MIN_S: Final = 2
-"""What the log names is raised to this, as by a member with the usual timings."""
+"""Shorter TTLs are raised to this, as on a member with default timeouts."""
 
 _NOBODY: Final = 0
 """The incarnation of the translated requests: no client waits for their responses."""
@@ -58,13 +57,13 @@ _OPS: Final = {
 _CHANGES_NOTHING: Final = frozenset(
     {
         "range",
-        "authenticate",  # no token outlives a start
+        "authenticate",  # tokens do not survive a restart
         "auth_status",
         "auth_user_get",
         "auth_user_list",
         "auth_role_get",
         "auth_role_list",
-        "cluster_version_set",  # these four: of the cluster that the log belongs to
+        "cluster_version_set",  # these four concern only the source cluster
         "cluster_member_attr_set",
         "downgrade_info_set",
         "downgrade_version_test",
@@ -72,10 +71,10 @@ _CHANGES_NOTHING: Final = frozenset(
 )
 
 _STRICT_SINCE: Final = (3, 6)
-"""Releases before this one look at fewer rights."""
+"""Earlier etcd releases check fewer permissions."""
 
 _UNDECIDED: Final = "3.0.0"
-"""What a cluster of etcd goes by until its members have agreed."""
+"""etcd's cluster version until the members have agreed on one."""
 
 _VERSION: Final = re.compile(r"(\d{1,9})\.(\d{1,9})\.")
 
@@ -83,12 +82,12 @@ _OLD_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
 
 
 class EtcdWalImport:
-    """The store in `database`, whose cursor says which entry of the log it stands at."""
+    """A replay of etcd's WAL onto `database`, starting at its cursor."""
 
     def __init__(self, database: Database, version: str) -> None:
-        """Nothing else may use the database until `finish`.
+        """Takes exclusive use of the database until `finish`.
 
-        `version` is that of etcd's cluster at the cursor, or empty where it had none yet. Raises Damaged.
+        `version` is etcd's cluster version at the cursor, or empty if not yet set. Raises Damaged.
         """
         offline = OfflineStore(database)
         self._store, self._users = offline.store, offline.users
@@ -97,9 +96,9 @@ class EtcdWalImport:
         self._machine = offline.machine(guard=self._guard, may_grow=self._guard.may_grow)
 
     def execute(self, entries: Iterable[LogEntry]) -> None:
-        """Executes entries, which follow the cursor without a gap.
+        """Applies entries, which must follow the cursor without a gap.
 
-        Raises Damaged for one that no etcd writes, or that this release cannot execute.
+        Raises Damaged for an invalid or unsupported entry.
         """
         parts: list[bytes] = []
         size = 0
@@ -118,7 +117,7 @@ class EtcdWalImport:
         self._execute(parts)
 
     def _follow(self, version: str) -> None:
-        """What comes next was executed by this release."""
+        """Switches to the rules of this etcd version."""
         found = _VERSION.match(version)
         if found is None:
             raise Damaged(f"{version!r} is not a valid cluster version")
@@ -128,7 +127,7 @@ class EtcdWalImport:
         execute(self._machine, b"".join(parts))
 
     def finish(self, own_rows: Iterable[Row], cursor: Cursor) -> int:
-        """Writes these rows and the cursor that the store has from now on; returns the revision."""
+        """Writes these rows and the final cursor; returns the revision."""
         self._store.database.pending.update(own_rows)
         self._store.commit(cursor)
         self._store.database.flush()
@@ -136,8 +135,8 @@ class EtcdWalImport:
 
 
 def _read(entry: LogEntry) -> LoggedRequest | None:
-    """None where an entry asks for nothing that concerns the keys."""
-    if entry.type or not entry.data:  # a change of members, or the first word of a new leader
+    """Returns None for an entry that does not affect the keys."""
+    if entry.type or not entry.data:  # a membership change, or a new leader's empty entry
         return None
     try:
         logged = LoggedRequest.FromString(entry.data)
@@ -150,7 +149,7 @@ def _read(entry: LogEntry) -> LoggedRequest | None:
 
 
 def _agreed(said: bytes) -> str:
-    """The version that the members agreed on. Etcd's message begins as ours does."""
+    """Decodes the cluster version. etcd's message starts like kvorum's."""
     try:
         return ClusterVersion.FromString(said).version
     except DecodeError:
@@ -158,7 +157,7 @@ def _agreed(said: bytes) -> str:
 
 
 def _translate(logged: LoggedRequest) -> bytes:
-    """The data of our own entry that does the same."""
+    """The data of the equivalent kvorum entry."""
     name = logged.WhichOneof("request")
     if name is None or name in _CHANGES_NOTHING:
         return b""
@@ -171,7 +170,7 @@ def _translate(logged: LoggedRequest) -> bytes:
 
 
 def _check_old(entry: LogEntry) -> None:
-    """Releases up to 3.5 tell of their members in another form, which concerns none of the keys."""
+    """etcd up to 3.5 publishes member attributes in an older format, which affects no keys."""
     try:
         if OldRequest.FromString(entry.data).method in _OLD_METHODS:
             return

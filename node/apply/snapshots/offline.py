@@ -60,7 +60,7 @@ def execute(machine: StateMachine, entries: bytes) -> None:
 
 
 class _NoClients:
-    """See PhysicalWaits."""
+    """See CompactionWaiters."""
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
         raise AssertionError("no client waits for a request that is executed offline")

@@ -1,1 +1,1 @@
-"""The path of log entries into the store."""
+"""The apply process's write path, from Raft log entries to the store."""

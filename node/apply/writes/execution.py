@@ -1,4 +1,4 @@
-"""Log entries on their way through the machine: executed for a while at a time, and kept until the store has them."""
+"""Feeds Raft log entries to the state machine in time slices, and accounts for them until the store commits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.node.links.frames import Frame
 
 
 class Execution:
-    """Of frames of entries, in the order in which they are added."""
+    """A FIFO queue of entry frames being applied."""
 
     def __init__(self, machine: StateMachine, times: ApplyTimer, now: Callable[[], float]) -> None:
         self._machine = machine
@@ -21,10 +21,10 @@ class Execution:
         self._loaded: Frame | None = None
         self._executed: dict[int, int] = {}
         self.executed_bytes = 0
-        """Of the frames executed since `take_executed`."""
+        """The size of the frames executed since `take_executed`."""
 
     def add(self, frame: Frame) -> None:
-        """The next entries."""
+        """Queues a frame of entries."""
         self._waiting.append(frame)
 
     @property

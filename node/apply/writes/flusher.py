@@ -1,4 +1,4 @@
-"""Makes what was written durable from time to time, in a thread, and says how far that is."""
+"""Periodically flushes RocksDB's memtables in a thread of apply, and reports the durable Raft index."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from kvorum.telemetry.log import Logger
 
 FLUSH_REQUESTS: Final = 10_000
 FLUSH_BYTES: Final = 16 << 20
-"""A flush begins after so many requests or logged bytes: it bounds what is replayed after a crash."""
+"""A flush starts after this many requests or logged bytes, which bounds WAL replay after a crash."""
 
 RETRY_S: Final = 5.0
-"""A flush that failed is tried again after this."""
+"""Retry delay after a failed flush."""
 
 
 class Flushable(Protocol):
-    """The database."""
+    """The part of Database that the flusher needs."""
 
     def flush(self) -> Cursor:
         """Make everything committed durable; returns the cursor that is durable then."""
 
 
 class Flusher:
-    """Flushes a database when enough was written since it was flushed last. `run_in_thread` is `Host`'s.
+    """The flush scheduler, triggered by write volume. `run_in_thread` comes from `Host`.
 
-    `most_requests` may be less than `FLUSH_REQUESTS`: raft's snapshots come with a flush (--snapshot-count).
+    `most_requests` may be below `FLUSH_REQUESTS`, because Raft snapshots need a flush (--snapshot-count).
     """
 
     def __init__(
@@ -51,15 +51,15 @@ class Flusher:
         self._not_before = 0.0
 
     def wrote(self, requests: int, size_bytes: int) -> None:
-        """So many more requests, of so many logged bytes, were committed."""
+        """Counts committed requests and their logged bytes."""
         self._requests += requests
         self._bytes += size_bytes
 
     def tick(self, now: float, *, has_room: bool) -> int | None:
-        """The raft index up to which the database is durable, if that is news; begins the next flush if it is due.
+        """Starts a flush if one is due. Returns the durable Raft index if it has advanced.
 
-        Without room none begins: a flush that fails stops all writes for seconds. A flush that fails with a database
-        error is retried.
+        No flush starts without disk space, because a failed flush blocks all writes for seconds. A flush that fails
+        with a database error is retried.
         """
         thread = self._thread
         if thread is not None:

@@ -42,7 +42,7 @@ _ENTRIES: Final = int(Kind.ENTRIES)
 
 
 class State(Enum):
-    """Where the executed entries are."""
+    """The durability state of the executed entries."""
 
     IDLE = auto()
     """All are in the store."""
@@ -61,7 +61,7 @@ DISK_FULL: Final = State.DISK_FULL
 
 
 class WritePipeline:
-    """Takes raft's frames of entries, and is the only one to clear `StateMachine.replies`."""
+    """The pipeline for raft's entry frames. No other code clears `StateMachine.replies`."""
 
     def __init__(
         self,

@@ -1,11 +1,11 @@
-"""Entries that the only voter executes while its WAL syncs them.
+"""Speculative apply in a single-voter cluster: executes an entry while the WAL fsync is in progress.
 
-They change memory only: after a crash the store must not be ahead of the WAL. No client may see them either, so
-everything that arrives is held back until the sync is done. Raft does this only with a fast disk.
+It changes memory only: after a crash the store must not be ahead of the WAL. No client may see it either, so all
+incoming frames are held until the sync is done. Raft does this only with a fast disk.
 
 The process that finishes last sends the responses. If that is raft, apply has lent them to it and need not wake up: it
 reads raft's progress from `SharedIndexes` at its next iteration. When raft has no time to forward the responses, or
-apply queries it, raft reports who responds.
+apply queries it, raft reports which process responds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""JSON web tokens: signed by a member, or by whoever has the key, and checked without asking anybody (A14)."""
+"""JWT authentication in the front: tokens are signed by any holder of the key and verified locally (A14)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvorum.timers import CallLater
 VERIFY_ONLY: Final = Status(Code.UNKNOWN, "auth: token signing attempted with verify-only key")
 
 MAX_KNOWN: Final = 10_000
-"""Tokens that need no second look: to check a signature takes 50 us."""
+"""Size of the verified token cache; checking a signature takes 50 us."""
 
 LOOK_AGAIN_S: Final = 3600.0
 
@@ -46,24 +46,24 @@ _KINDS: Final[dict[str, tuple[type[Any], type[Any]]]] = {
     "ES": (EllipticCurvePrivateKey, EllipticCurvePublicKey),
     "Ed": (Ed25519PrivateKey, Ed25519PublicKey),
 }
-"""By the first letters of the method."""
+"""Key types by signing method prefix."""
 
 _CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
 
 
 class JwtKeys:
-    """What tokens are signed with, None when this member can only check them, and what they are checked with."""
+    """The signing key (None on a verify-only member) and the verification key."""
 
     def __init__(self, signing: PrivateKey | bytes | None, checking: PublicKey | bytes) -> None:
         self.signing = signing
         self.checking = checking
 
 
-warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)  # `check_keys` tells of it, once
+warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)  # `check_keys` logs it once
 
 
 def check_keys(settings: AuthTokens, log: Logger) -> None:
-    """At the start, before there are fronts. Raises StartFailed."""
+    """Validates the keys at startup, before the fronts are forked. Raises StartFailed."""
     signing = load_keys(settings).signing
     if signing is not None:
         with warnings.catch_warnings(record=True) as found:
@@ -119,7 +119,7 @@ def _read(path: str) -> bytes:
 
 
 class JwtTokens:
-    """See Tokens. `unix_s` tells the time that tokens end by."""
+    """The JWT implementation of Tokens. `unix_s` is the clock for expiry."""
 
     def __init__(
         self,
@@ -145,7 +145,7 @@ class JwtTokens:
         return self._known.get(text)
 
     def ask(self, text: str, done: Found) -> None:
-        """See Tokens. What is wrong with a token is nobody's business."""
+        """See Tokens. The reason why a token is invalid is not disclosed."""
         try:
             claims = jwt.decode(
                 text, self._keys.checking, algorithms=[self._settings.sign_method], options=_NOT_LOOKED_AT
@@ -157,7 +157,7 @@ class JwtTokens:
             if len(name.encode()) > MAX_NAME_BYTES:
                 raise ValueError("invalid user name")
             who = pack_user(name, int(revision), AuthMethod.CLAIM)
-        except Exception:  # anybody may have written it, and the library raises more than errors of its own
+        except Exception:  # untrusted input makes the library raise more than its own error types
             done(errors.INVALID_AUTH_TOKEN)
             return
         if len(self._known) < MAX_KNOWN:
@@ -170,7 +170,7 @@ class JwtTokens:
         self.epoch += 1
 
     def issue(self, name: str, _hashed: bytes, revision: int, done: Callable[[bytes | Status], None]) -> None:
-        """See Tokens. A change of users since that revision makes the token old at once."""
+        """See Tokens. Any auth change after `revision` makes the token stale."""
         signing = self._keys.signing
         if signing is None:
             done(VERIFY_ONLY)

@@ -1,7 +1,7 @@
-"""Passwords: hashed and compared in a process of their own, so that logins delay nobody else.
+"""bcrypt password hashing in a subprocess of the front, so that logins do not delay other requests.
 
-One bcrypt takes 50 ms of CPU, by design. The process has one thread per core, at normal priority: at a lower one a
-login on a busy machine outlasts the 2 s that etcd's clients wait. It starts on demand and exits with its front.
+One hash takes 50 ms of CPU by design. The subprocess has one thread per core, at normal priority: at a lower one, a
+login on a busy machine exceeds the 2 s timeout of etcd's clients. It starts on demand and exits with its front.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.runtime.spawn import ChildProcess
 
 HASH_MAX_BYTES: Final = 72
-"""What bcrypt takes in. The rest of a longer password counts for nothing when it is compared, as at the reference."""
+"""bcrypt's input limit. As in etcd, verification ignores the rest of a longer password."""
 
 BCRYPT_SIZES: Final = (59, 60)
-"""How long bcrypt's hashes are. What else may be stored as one (A52) is the hash of no password."""
+"""Valid bcrypt hash lengths. Any other stored hash (A52) matches no password."""
 
 MAX_COST: Final = 16
-"""Of hashes that came ready-made (A52): 3 s of CPU for a login, which anybody may try. With 31 it would be 30 hours. A
-member makes and takes costlier ones only where --bcrypt-cost says so."""
+"""Cost limit for client-supplied hashes (A52), since any client can attempt a login: 3 s of CPU, against 30 hours at
+cost 31. Only --bcrypt-cost raises the limit."""
 
 TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
 
 MAX_WAITING: Final = 2000
-"""Callers that wait for their answer; a further one is refused at once."""
+"""Limit on waiting callers; further ones are rejected immediately."""
 
 GONE: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
 
 HEAD: Final = struct.Struct("<QB")
-"""Before each packet's text: the job's number, and how long the hash is that the password follows."""
+"""Packet header: the job number and the length of the hash that precedes the password."""
 
 _PACKET_BYTES: Final = 512
 
@@ -48,17 +48,17 @@ Done = Callable[[Any], None]
 
 
 class Worker(Protocol):
-    """Does the jobs; each answer goes to `PasswordQueue.on_answer`."""
+    """The interface of the hashing worker. Results go to `PasswordQueue.on_answer`."""
 
     slots: int
-    """How many jobs it takes at a time."""
+    """Maximum concurrent jobs."""
 
     def send(self, packet: bytes) -> None:
-        """One job. Never blocks for at most `slots` of them."""
+        """Submits a job. Never blocks with at most `slots` jobs in flight."""
 
 
 class _Job:
-    """A password to be hashed, or compared with a hash, and who wants to know."""
+    """A password to hash or verify, and the callers waiting for it."""
 
     __slots__ = ("callers", "hashed", "password")
 
@@ -69,13 +69,13 @@ class _Job:
 
 
 class PasswordQueue:
-    """The jobs in line, first come, first served. Who asks the same as another who still waits shares its answer: after
-    a failure hundreds of clients log in as one user."""
+    """A FIFO queue of bcrypt jobs. Identical pending jobs are coalesced, because after a failover hundreds of clients
+    log in as the same user."""
 
     def __init__(self, cost: int, worker: Worker) -> None:
-        """`cost` is that of new hashes: 2 to its power rounds."""
+        """`cost` applies to new hashes: 2**cost rounds."""
         self.max_cost = max(MAX_COST, cost)
-        """Passwords are never compared with a costlier hash: it counts as that of no password."""
+        """A hash with a higher cost matches no password."""
         self._cost = cost
         self._worker = worker
         self._waiting: dict[int, _Job] = {}
@@ -86,11 +86,11 @@ class PasswordQueue:
 
     @property
     def waiting(self) -> int:
-        """Callers that have no answer yet."""
+        """The number of waiting callers."""
         return self._callers
 
     def hash(self, password: str, done: Done) -> None:
-        """Gives `done` the hash, as text of bcrypt's own form, or the Status that the call ends with."""
+        """Calls `done` with the bcrypt hash or an error Status."""
         text = password.encode()
         if len(text) > HASH_MAX_BYTES:
             done(TOO_LONG)
@@ -100,10 +100,10 @@ class PasswordQueue:
             self._add(_Job(text, None), done)
 
     def check(self, password: str, hashed: bytes, done: Done) -> Callable[[], None] | None:
-        """Gives `done` whether the password has that hash, or the Status that the call ends with. An empty hash, that
-        of a user who does not exist, is found wrong after the same time as another.
+        """Calls `done` with whether the password matches, or with an error Status. An empty hash (unknown user) takes
+        as long to fail as any other.
 
-        What is returned takes the question back; None: it is answered already.
+        Returns a cancel function, or None if `done` was already called.
         """
         if self._callers >= MAX_WAITING:
             done(errors.REQUEST_TOO_MANY_REQUESTS)
@@ -119,7 +119,7 @@ class PasswordQueue:
         return lambda: self._leave(number, caller)
 
     def on_answer(self, packet: bytes) -> None:
-        """The worker has done a job."""
+        """Handles a result from the worker."""
         number, is_right = HEAD.unpack_from(packet)
         job = self._running.pop(number)
         self._forget(job)
@@ -128,7 +128,7 @@ class PasswordQueue:
         self._answer(job, result)
 
     def on_worker_gone(self) -> None:
-        """What the worker had is lost; the next job finds a new one."""
+        """The worker exited and its jobs are lost; the next job starts a new one."""
         lost, self._running = self._running, {}
         for job in lost.values():
             self._forget(job)
@@ -172,23 +172,23 @@ class PasswordQueue:
             self._worker.send(self._packet(number, job))
 
     def _packet(self, number: int, job: _Job) -> bytes:
-        """What the worker gets: the settings alone ask for a new hash."""
+        """Encodes a job. bcrypt settings without a hash request a new hash."""
         hashed = settings = b"$2a$%02d$" % self._cost
         if job.hashed is not None:
-            hashed = job.hashed if 0 < cost_of(job.hashed) <= self.max_cost else settings + b"." * 53  # that of nobody
+            hashed = job.hashed if 0 < cost_of(job.hashed) <= self.max_cost else settings + b"." * 53  # a dummy hash
         return HEAD.pack(number, len(hashed)) + hashed + job.password
 
 
 def cost_of(hashed: bytes) -> int:
-    """Of a hash of bcrypt: comparing takes 2 to its power rounds. 0: it is none."""
+    """The cost of a bcrypt hash (2**cost rounds), or 0 if it is invalid."""
     cost = hashed[4:6]
     return int(cost) if len(hashed) in BCRYPT_SIZES and cost.isdigit() else 0
 
 
 class PasswordProcess:
-    """The worker: a process that is there from the first job on.
+    """The Worker subprocess, started by the first job.
 
-    `add_reader` and `remove_reader` are the loop's. `passwords` is set by whoever makes both.
+    `add_reader` and `remove_reader` come from the event loop. The creator sets `passwords`.
     """
 
     def __init__(
@@ -211,11 +211,11 @@ class PasswordProcess:
     def send(self, packet: bytes) -> None:
         """See Worker."""
         sock = self.start()
-        with suppress(ConnectionError):  # if it has just ended, the loop is about to see it
+        with suppress(ConnectionError):  # if it just exited, the event loop will notice
             sock.send(packet)
 
     def close(self) -> None:
-        """Ends the process; nothing more is answered."""
+        """Stops the subprocess; pending jobs get no result."""
         if self._socket is not None:
             self._remove_reader(self._socket.fileno())
             self._socket.close()
@@ -253,7 +253,7 @@ class PasswordProcess:
 
 
 def _serve(parent_pid: int, link: HeldFile, threads: int) -> None:
-    """The process's work. bcrypt runs without Python's lock, so its threads run side by side."""
+    """The subprocess's main loop. bcrypt releases the GIL, so its threads run in parallel."""
     tie_to_parent(parent_pid, "kvorum-passwords")
     jobs: SimpleQueue[bytes] = SimpleQueue()
     with socket.socket(fileno=link.fd) as sock:
@@ -269,7 +269,7 @@ def _do_jobs(sock: socket.socket, jobs: SimpleQueue[bytes]) -> None:
 
 
 def _do_job(sock: socket.socket, packet: bytes) -> None:
-    import bcrypt  # here, since fronts have no use for it
+    import bcrypt  # only the subprocess needs it
 
     number, length = HEAD.unpack_from(packet)
     hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
@@ -279,6 +279,6 @@ def _do_job(sock: socket.socket, packet: bytes) -> None:
         return
     try:
         is_right = bcrypt.checkpw(password, hashed)
-    except ValueError:  # what was stored is no hash: nobody can log in with it
+    except ValueError:  # an invalid stored hash matches no password
         is_right = False
     sock.send(HEAD.pack(number, is_right))

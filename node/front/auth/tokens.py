@@ -1,7 +1,6 @@
-"""What --auth-token says tokens are: who a token names, and a token for whoever has logged in.
+"""Authentication token providers in the front (--auth-token): issue tokens and resolve them to users.
 
-Whether that user exists still, and what he may do, apply judges at every request. So a front may remember whose a token
-is, and never lets anybody in by it.
+Apply checks the user and permissions on every request, so a front can cache a token's user without granting access.
 """
 
 from __future__ import annotations
@@ -21,33 +20,33 @@ from kvorum.timers import CallLater
 
 LETTERS: Final = string.ascii_letters
 PREFIX_LETTERS: Final = 16
-"""Of a simple token (A10)."""
+"""Length of a simple token's random prefix (A10)."""
 
 MAX_HELD: Final = 10_000
-"""Calls that wait until it is known whose their token is."""
+"""Limit on calls waiting for a token lookup."""
 
 Found = Callable[[bytes | Status], None]
-"""Gets a packed user, or what the call is refused with."""
+"""Receives a packed user or an error."""
 
 
 class Tokens(Protocol):
-    """One kind of tokens."""
+    """The interface of a token provider."""
 
     epoch: int
-    """Another number whenever `find` may say less than before, or wants to be asked again for what is in use."""
+    """Changes whenever cached `find` results must be discarded, to invalidate or refresh them."""
 
     def find(self, text: str) -> bytes | None:
-        """Whose token it is, packed, if that is known: asked at every call while users are on."""
+        """The token's packed user, if cached. Called for every request while authentication is enabled."""
 
     def ask(self, text: str, done: Found) -> None:
-        """Finds it out; `done` may be called at once."""
+        """Resolves a token; may call `done` synchronously."""
 
     def issue(self, name: str, hashed: bytes, revision: int, done: Callable[[bytes | Status], None]) -> None:
         """Gives `done` the AuthenticateResponse for a user whose password has that hash at that auth revision."""
 
 
 class NoTokens:
-    """--auth-token='': nobody gets one, and none is valid."""
+    """The provider for --auth-token='': issues no tokens and accepts none."""
 
     epoch = 0
 
@@ -67,23 +66,22 @@ class NoTokens:
 
 
 class MemberTokens:
-    """Simple tokens: known to apply at every member.
+    """The provider of simple tokens, which every member's apply process stores.
 
-    Each that is used is asked for again once in a while, so that apply sees its use and lets it live, whichever front
-    it came to; meanwhile calls go on.
+    Tokens in use are periodically looked up again in the background, so that apply refreshes their TTL.
     """
 
     def __init__(
         self, calls: PendingCalls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
     ) -> None:
-        """`choose` picks one of some letters, so that nobody can guess which."""
+        """`choose` picks a letter and must be cryptographically secure."""
         self.epoch = 0
         self._choose = choose
         self._calls = calls
         self._call_later = call_later
         self._period_s = min(1.0, ttl_s / 10)
-        self._recent: dict[str, bytes] = {}  # of this period
-        self._older: dict[str, bytes] = {}  # of the one before, not used since
+        self._recent: dict[str, bytes] = {}  # used in this period
+        self._older: dict[str, bytes] = {}  # last used in the previous period
         self._asked: dict[str, list[Found]] = {}
         self._held = 0
         self._turning = False
@@ -137,7 +135,7 @@ class MemberTokens:
             done(found)
 
     def _turn(self) -> None:
-        """A period is over."""
+        """Starts the next cache period."""
         self.epoch += 1
         self._older = self._recent
         self._recent = {}
@@ -147,7 +145,7 @@ class MemberTokens:
 
 
 class CallbackSink:
-    """The sink of one question of the front's own."""
+    """A Sink that passes the result of an internal request to a callback."""
 
     __slots__ = ("_done",)
 
@@ -180,7 +178,7 @@ def look_up(calls: PendingCalls, op: Op, body: bytes, flags: int, done: Found) -
 
 
 def answer_with(token: str, calls: PendingCalls, done: Callable[[bytes | Status], None]) -> None:
-    """An AuthenticateResponse with a token that apply did not make: the header is from the reply to AuthStatus."""
+    """Builds an AuthenticateResponse for a token issued by the front, with the header of an AuthStatus reply."""
 
     def on_status(reply: bytes | Status) -> None:
         if isinstance(reply, Status):

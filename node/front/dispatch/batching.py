@@ -1,12 +1,11 @@
-"""When gathered requests leave the front: one batch at a time, as long as answers come quickly.
+"""Adaptive request batching in the front: one batch in flight, as long as responses are fast.
 
-What comes while a batch is under way makes the next one. So with a few clients, each of which waits for its answer, the
-other processes wake up for several requests and not for each, and everybody is answered sooner. Many requests do not
-wait for that: the other processes work on some while this one takes in the next.
+Requests that arrive while a batch is in flight form the next one. With a few synchronous clients, the other processes
+then wake once per batch, which lowers latency. Large batches are sent without waiting, so that the processes overlap.
 
-Clients that are answered together often ask again together, a moment later. To wait for them makes one batch of two
-that would take turns, so that eight clients cost a third less CPU, and wait less. Whether they come is seen by trying.
-Where they do not, or come late, it is tried ever more rarely.
+Clients that get responses together often send their next requests together. Waiting for them merges two alternating
+batches, which cuts latency and saves a third of the CPU with eight clients. If they do not return in time, this wait
+backs off exponentially.
 """
 
 from __future__ import annotations
@@ -17,35 +16,34 @@ from typing import Final
 from kvorum.timers import CallLater, CallSoon, Timer
 
 HELD_S: Final = 0.002
-"""Requests leave when the last batch has been under way for so long, answered or not."""
+"""Maximum time that requests wait for the batch in flight."""
 
 GATHERED_S: Final = 0.003
-"""So long after an answer others are awaited who got it, too. The loop's timers may be a millisecond early."""
+"""Maximum wait for the other clients of the last batch. Event loop timers may fire a millisecond early."""
 
 LEAST_PROPOSALS: Final = 16
 LEAST_READS: Final = 32
-"""When half of the clients have asked, and so many requests are there, these leave without waiting for those under way:
-the others are worked on meanwhile. Smaller batches would cost more than that saves."""
+"""A batch of this size that covers half the clients is sent without waiting for the one in flight. Smaller batches
+would cost more than the overlap saves."""
 
 MOST_AWAITED: Final = 16
-"""More requests are not awaited: then another turn of the other processes costs each of them little, and meanwhile
-these would idle."""
+"""Never wait for more requests than this: the per-batch cost is then small, and the other processes would idle."""
 
 WORTH_WAITING: Final = 3
 SHORT_S: Final = 0.0006
-"""Whoever comes later than so many times of what the last batch took, and than this, comes too late."""
+"""A client is late if it exceeds both this multiple of the last batch's duration and this minimum time."""
 
 FEWEST_SKIPPED: Final = 16
 MOST_SKIPPED: Final = 4096
-"""Batches that leave without waiting for anybody after that was in vain: twice as many each time."""
+"""Backoff limit: after each futile wait, twice as many batches are sent without waiting."""
 
 PERSISTENCE: Final = 64
-"""A persistent pace skips so many times fewer batches: none after an occasional miss."""
+"""Persistent mode divides the backoff by this, so an occasional miss skips no batch."""
 
 
 class Batcher:
-    """Of one kind of requests. `leave` sends what has gathered, and calls `left`. `give_way` lets another process have
-    this one's core: the kernel often wakes the one that was sent something there, and it would wait for no reason."""
+    """The batching policy for one kind of request. `leave` sends the batch and calls `left`. `give_way` yields the CPU,
+    because the kernel often wakes the receiver on the sender's core."""
 
     def __init__(
         self,
@@ -63,43 +61,43 @@ class Batcher:
         self._call_later = call_later
         self._is_persistent = is_persistent
         self.holds = True
-        """If false, requests leave within the event loop iteration in which they arrive."""
+        """If false, requests are sent in the event loop iteration in which they arrive."""
         self.is_set = False
-        """Whether it is settled when what has gathered will leave."""
+        """Whether the pending batch is scheduled."""
         self.wanted = least
-        """It leaves at once when so many have gathered."""
-        self._awaits = False  # others who were answered, too
+        """The batch is sent immediately at this size."""
+        self._awaits = False  # waiting for the other clients of the last batch
         self._is_in_progress = False
         self._left_at = 0.0
-        self._took_s = 0.0  # the last batch, until it was answered
+        self._took_s = 0.0  # latency of the last batch
         self._gather_until = 0.0
-        self._waits_since = 0.0  # the first request that has gathered waits for others alone
+        self._waits_since = 0.0  # since when the batch has waited only for more requests
         self._skip = 0
         self._skipped_next = FEWEST_SKIPPED
         self._timer: Timer | None = None
 
     def set_least(self, least: int) -> None:
-        """So many need not wait for those under way, if they are half of all; 0: all wait."""
+        """Sets the size at which half of all requests are sent despite a batch in flight; 0: always wait."""
         self._least = least
         if not self._awaits:
             self.wanted = least
 
     def set(self, now: float, *, is_lone: bool) -> None:
-        """The first one has gathered; with `is_lone` nothing else is under way, of whatever kind, or came with it."""
+        """Schedules a batch on its first request. `is_lone`: no other request is in flight or arrived with it."""
         self.is_set = True
         self._waits_since = now
         if self._is_in_progress and now < self._left_at + HELD_S:
             self._timer = self._call_later(self._left_at + HELD_S - now, self._leave)
         elif self._awaits and now < self._gather_until:
             self._timer = self._call_later(self._gather_until - now, self._give_up)
-        elif is_lone:  # to wait for the end of the turn would gather nothing
+        elif is_lone:  # waiting for the end of the iteration would add nothing
             self._leave()
             self._give_way()
         else:
             self._call_soon(self._leave)
 
     def left(self, now: float, waiting: int) -> None:
-        """A batch has left, and so many requests wait for their answers."""
+        """Records a sent batch; `waiting` requests are in flight."""
         if self._awaits:
             self._await_nobody()
             if now - self._waits_since <= max(SHORT_S, WORTH_WAITING * self._took_s):
@@ -116,7 +114,7 @@ class Batcher:
             self._timer = None
 
     def answered(self, now: float, count: int, gathered: int) -> None:
-        """The last batch was answered, of `count` requests; so many have gathered meanwhile."""
+        """Records the response to a batch of `count` requests; `gathered` more have queued meanwhile."""
         self._is_in_progress = False
         self._took_s = now - self._left_at
         self._waits_since = now
@@ -133,7 +131,7 @@ class Batcher:
             self._leave()
 
     def _give_up(self) -> None:
-        """Those who were awaited do not come."""
+        """Backs off after a futile wait."""
         self._await_nobody()
         self._miss()
         self._leave()

@@ -70,12 +70,12 @@ class LocalMemberView:
         return [argument.decode(errors="replace") for argument in arguments]
 
     def range(self, serializable: bool, done: Done) -> None:
-        """See Probes."""
+        """See MemberProbes."""
         probe = SERIALIZABLE_PROBE if serializable else PROBE
         self._member.calls.read(ProbeSink(done), 0, Op.RANGE, probe, user=OWN)
 
     def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
-        """See Probes."""
+        """See MemberProbes."""
 
         def on_states(states: States) -> None:
             apply = states.get(Process.APPLY)
@@ -84,7 +84,7 @@ class LocalMemberView:
         self._states.ask({Process.APPLY}, on_states)
 
     def storage(self, done: Callable[[str, str], None]) -> None:
-        """See Probes."""
+        """See MemberProbes."""
 
         def on_states(states: States) -> None:
             damage, error = storage_errors(*states.values())
@@ -95,9 +95,9 @@ class LocalMemberView:
         self._states.ask({Process.RAFT, Process.APPLY}, on_states)
 
     def has_leader(self) -> bool:
-        """See Probes."""
+        """See MemberProbes."""
         return self._member.leader != 0
 
     def is_learner(self) -> bool:
-        """See Probes."""
+        """See MemberProbes."""
         return self._member.is_learner

@@ -1,1 +1,1 @@
-"""Users, roles and what they may do: the replicated part, a core without clocks, chance or hashing."""
+"""Replicated RBAC state and permission checks. Deterministic: no clock, randomness or password hashing."""

@@ -1,7 +1,6 @@
-"""What etcd looks at when it executes an entry of its log, where that is less than what we look at.
+"""Permission checks for replaying etcd's WAL during migration, where etcd checks less than kvorum.
 
-Whether somebody may have a lease, compact or set an alarm it looks at before it logs the request, if at all: one that
-stands in the log was allowed.
+etcd authorizes lease grants, compactions and alarms before proposing them, if at all, so those in its WAL were allowed.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _LOOKED_AT_BEFORE: Final = frozenset({Op.LEASE_GRANT, Op.COMPACT, Op.ALARM})
 
 
 class EtcdAuthorizer(Authorizer):
-    """`is_lax` while the log goes on as releases up to 3.5 executed it."""
+    """An Authorizer with etcd's apply-time rules. `is_lax` selects those of etcd 3.5 and earlier."""
 
     def __init__(self, users: AuthStore, leases: LeaseKeys, alarms: Alarms) -> None:
         super().__init__(users, leases)
@@ -29,25 +28,25 @@ class EtcdAuthorizer(Authorizer):
         self._alarms = alarms
 
     def check(self, op: int, asks: bytes, body: bytes) -> None:
-        """See Guard. The lax ones look at no rights while an alarm is on."""
+        """See Authorizer. Lax releases skip permission checks while an alarm is active."""
         if op in _LOOKED_AT_BEFORE or (self.is_lax and self._alarms.refusal(grows=True) is not None):
             return
         super().check(op, asks, body)
 
     def may_grow(self, request: TxnRequest) -> bool:
-        """Whether NOSPACE refuses a transaction. The lax ones do not look into nested ones (X26)."""
+        """Whether NOSPACE rejects a transaction. Lax releases ignore nested transactions (X26)."""
         if not self.is_lax:
             return has_put(request)
         return any(one.HasField("request_put") for branch in (request.success, request.failure) for one in branch)
 
     def _check_operation(self, asks: bytes, operation: RequestOp) -> None:
-        """The lax ones do not look into nested transactions (X26), and of a put they look at the key alone."""
+        """Lax releases ignore nested transactions (X26) and check only the key of a put."""
         if not self.is_lax or operation.HasField("request_range") or operation.HasField("request_delete_range"):
             super()._check_operation(asks, operation)
         elif operation.HasField("request_put") and not self._users.rights(asks).may_write(operation.request_put.key):
             raise ApiError(errors.PERMISSION_DENIED)
 
     def _write_lease(self, asks: bytes, lease_id: int) -> None:
-        """Anybody may revoke a lease without keys."""
+        """Any client may revoke a lease without keys."""
         if self._leases.keys_of(lease_id):
             super()._write_lease(asks, lease_id)

@@ -1,7 +1,6 @@
-"""Whether whoever asks may have what a request asks for (A21 to A38), while users are on.
+"""RBAC authorization of requests in the apply process while authentication is enabled (A21 to A38).
 
-Rights are those of the moment in which the request is executed, on every member alike. Fields are looked at before
-rights (A59).
+Permissions are evaluated when the request executes, identically on every member. Field validation comes first (A59).
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 Check = Callable[[bytes, bytes], object]
-"""(who asks, body). Raises ApiError."""
+"""Takes the packed user and the request body. Raises ApiError."""
 
 ROOT_ONLY: Final = (
     *(Op.COMPACT, Op.HASH, Op.HASH_KV, Op.DEFRAGMENT, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE, Op.IS_ROOT),
@@ -41,28 +40,29 @@ ROOT_ONLY: Final = (
 )
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 ANYBODY: Final = (
-    Op.STREAM_CREDIT,  # the front's own
-    *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # they come before it is known who asks (A36, A58)
-    *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # the members' own
-    *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MOVE_LEADER),  # IS_ROOT was asked before
+    Op.STREAM_CREDIT,  # internal to the front
+    *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
+    *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
+    # already checked by IS_ROOT
+    *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MOVE_LEADER),
 )
 
 
 class LeaseKeys(Protocol):
-    """The leases, as far as rights depend on them."""
+    """The part of the lessor that permission checks need."""
 
     def keys_of(self, lease_id: int) -> Collection[bytes]:
         """The keys attached to a lease; none when there is no such lease."""
 
     def has_keys_within(self, lease_id: int, ranges: Intervals) -> bool:
-        """Whether all keys attached to a lease lie in these ranges."""
+        """Whether all keys attached to a lease are within these ranges."""
 
     def leases(self) -> Iterable[int]:
-        """The ids of all."""
+        """All lease IDs."""
 
 
 class Authorizer:
-    """Looks at what clients ask. A request without an entry here is for root alone."""
+    """The permission checker for client requests. An operation without a check of its own requires root."""
 
     def __init__(self, users: AuthStore, leases: LeaseKeys) -> None:
         self._users = users
@@ -88,7 +88,7 @@ class Authorizer:
         }
 
     def check(self, op: int, asks: bytes, body: bytes) -> None:
-        """`asks` is who asks (`pack_user`), or empty. Raises DecodeError and ApiError."""
+        """`asks` is the caller (`pack_user`), or empty. Raises DecodeError and ApiError."""
         check = self._checks.get(op)
         if check is None:
             self._users.check_root(asks)
@@ -178,7 +178,7 @@ class Authorizer:
                     return
                 _allow(self._leases.has_keys_within(lease_id, rights.read))
 
-    # the rest
+    # other requests
 
     def _alarm(self, asks: bytes, body: bytes) -> None:
         if AlarmRequest.FromString(body).action == AlarmRequest.GET:

@@ -1,4 +1,4 @@
-"""What a user may read and write: the union of the key ranges that all the user's roles grant (A39, A40)."""
+"""A user's effective RBAC permissions: the union of the key ranges granted by the user's roles (A39, A40)."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from kvorum.ranges import FROM_KEY
 
 
 class Intervals:
-    """Key ranges, merged where they touch or overlap, so that a range that is asked for lies in at most one of them."""
+    """A set of key ranges, merged where they touch or overlap, so that a query needs to match only one."""
 
     __slots__ = ("_bounds",)
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
-        """Ranges as the API writes them: no end is one key, one zero byte no end at all."""
-        bounds: list[bytes] = []  # in order, start and end in turn; a last range without an end has none
+        """Ranges follow the API: an empty end means one key, a single zero byte means unbounded."""
+        bounds: list[bytes] = []  # sorted, alternating start and end; an unbounded last range has no end
         given = [(start, None if end == FROM_KEY else end or start + b"\0") for start, end in ranges]
         for start, end in sorted(given, key=lambda one: one[0]):
             if end is not None and end <= start:
-                continue  # earlier versions of the reference took such
+                continue  # older etcd releases accepted such ranges
             if bounds and start <= bounds[-1]:
                 start = bounds[-2]
                 end = None if end is None else max(end, bounds[-1])
@@ -35,19 +35,19 @@ class Intervals:
 
     @property
     def bounds_before(self) -> Callable[[bytes], int]:
-        """Tells how many bounds lie before a key: an odd number, if the key is within. It costs no call in Python."""
+        """Returns a C-level function that counts the bounds before a key: odd if the key is covered."""
         return partial(bisect_right, self._bounds)
 
     def hold(self, start: bytes, end: bytes) -> bool:
-        """Whether all keys of a range lie within."""
+        """Whether the whole range is covered."""
         at = bisect_right(self._bounds, start)
         if not at & 1:
             return False
         return at == len(self._bounds) or (end != FROM_KEY and end <= self._bounds[at])
 
     def hold_all(self, keys: Collection[bytes]) -> bool:
-        """Whether each of these keys lies within. Mostly one range has them all, which the first and the last tell:
-        with 1000 keys that takes 50 us, and a look at each 500. Or any key tells that not all do."""
+        """Whether all keys are covered. Usually one range contains the first and last key (50 us for 1000 keys, against
+        500 us to check each), or an arbitrary key is already outside."""
         if not all(self.hold(key, b"") for key in islice(keys, 1)):
             return False
         return not keys or self.hold(min(keys), max(keys) + b"\0") or all(self.hold(key, b"") for key in keys)
@@ -58,31 +58,31 @@ NOTHING = Intervals([])
 
 
 class Permissions:
-    """Of one user, at one revision of the users and roles."""
+    """One user's permissions at one auth revision."""
 
     __slots__ = ("for_get", "for_put", "is_ahead", "is_root", "read", "write")
 
     def __init__(self, is_root: bool, permissions: Iterable[Permission], *, is_ahead: bool = False) -> None:
-        # etcd up to 3.5 took permissions without a key, which allow nothing, whatever their end (X27)
+        # etcd up to 3.5 accepted permissions with an empty key; they grant nothing (X27)
         granted = [permission for permission in permissions if permission.key]
         self.is_root = is_root
-        """Whoever has the role root may do everything (A37, A38)."""
+        """The root role has full access (A37, A38)."""
         self.is_ahead = is_ahead
-        """Whether they were asked for with a revision that is still to come: then they do for writes alone (A14)."""
+        """The caller presented a future auth revision, which is valid only for writes (A14)."""
         self.read = self.write = EVERYTHING
-        """The keys that may be read, and those that may be written."""
+        """The readable and the writable key ranges."""
         if not is_root:
             self.read = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.WRITE)
             self.write = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.READ)
         self.for_get = (NOTHING if is_ahead else self.read).bounds_before
-        """Gives an odd number for a key that may be read without a closer look."""
+        """Returns an odd number if the key is readable without further checks."""
         self.for_put = self.write.bounds_before
-        """Gives an odd number for a key that may be written."""
+        """Returns an odd number if the key is writable."""
 
     def may_read(self, key: bytes, range_end: bytes = b"") -> bool:
-        """All keys of the range."""
+        """Whether the whole range is readable."""
         return self.read.hold(key, range_end)
 
     def may_write(self, key: bytes, range_end: bytes = b"") -> bool:
-        """All keys of the range."""
+        """Whether the whole range is writable."""
         return self.write.hold(key, range_end)

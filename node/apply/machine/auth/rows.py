@@ -1,4 +1,4 @@
-"""Users and roles as rows of the database, and as the reference's own files have them."""
+"""Database row format of users and roles, and conversion to and from etcd's auth buckets."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ ROLES: Final = TABLE + b"r"
 """Rows: STATE -> STATE_ROW; USERS + name -> SINCE, then the message User; ROLES + name -> the message Role."""
 
 STATE_ROW: Final = Struct(">QQ?")
-"""The revision of users and roles; that since which tokens are good; whether users are on."""
+"""The auth revision, the revision from which tokens are valid, and whether authentication is enabled."""
 
 SINCE: Final = Struct(">Q")
-"""The revision since which the user's tokens are good."""
+"""The auth revision from which the user's tokens are valid."""
 
 Row = tuple[bytes, bytes]
 
@@ -25,7 +25,7 @@ REVISION: Final = b"authRevision"
 
 
 def to_backend(rows: Iterable[Row]) -> dict[bytes, list[Row]]:
-    """The buckets `auth`, `authUsers` and `authRoles` of the reference's files, from the rows of TABLE in order."""
+    """Converts the sorted rows of TABLE to etcd's buckets `auth`, `authUsers` and `authRoles`."""
     buckets: dict[bytes, list[Row]] = {b"auth": [], b"authRoles": [], b"authUsers": []}
     for key, value in rows:
         if key == STATE:
@@ -39,7 +39,7 @@ def to_backend(rows: Iterable[Row]) -> dict[bytes, list[Row]]:
 
 
 def from_backend(auth: Iterable[Row], users: Iterable[Row], roles: Iterable[Row]) -> Iterator[Row]:
-    """The other way round: rows of TABLE from what lies in those buckets. No token of before is good."""
+    """The inverse of `to_backend`. Invalidates all earlier tokens."""
     state = dict(auth)
     revision = int.from_bytes(state.get(REVISION, b"\1"), "big")
     yield STATE, STATE_ROW.pack(revision, revision, state.get(ENABLED) == b"\1")

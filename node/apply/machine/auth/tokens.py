@@ -1,7 +1,7 @@
-"""The simple tokens that this member knows, and whose they are (A10 to A13).
+"""The apply process's table of simple authentication tokens and their users (A10 to A13).
 
-The log brings each token to every member; how long it lives is each member's own matter, since only that which is asked
-sees it used. Whether its user may still do anything is not decided here.
+The Raft log delivers each token to every member. Expiry is local, because only the member that serves a request sees
+the token used. Permissions are checked elsewhere.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Final
 DEFAULT_TTL_S: Final = 300
 
 MAX_TOKENS: Final = 100_000
-"""Some 30 MB. Beyond, the one goes that was not used for the longest time."""
+"""About 30 MB. Above this, the least recently used token is evicted."""
 
 RESOLUTION_S: Final = 1.0
-"""A token may live so much longer: fronts do not tell of each use."""
+"""A token may outlive its TTL by this much, because fronts do not report every use."""
 
 
 class SimpleTokens:
-    """Tokens in the order in which they were used last, which is that in which they end."""
+    """Tokens in order of last use, which is also their order of expiry."""
 
     def __init__(self, ttl_s: float) -> None:
         """`ttl_s` counts from a token's last use; 0 or less is the default."""
@@ -30,7 +30,7 @@ class SimpleTokens:
         return len(self._tokens)
 
     def add(self, text: str, who: bytes, now: float) -> None:
-        """A user has logged in. `who` is what `find` gives; `now` never goes back."""
+        """Registers a login. `find` returns `who`; `now` must be monotonic."""
         self._tokens.pop(text, None)
         self._tokens[text] = who, now + self._ttl_s
         self._end_old(now)
@@ -38,7 +38,7 @@ class SimpleTokens:
             self._tokens.popitem(last=False)
 
     def find(self, text: str, now: float) -> bytes | None:
-        """Whose token it is, and it lives on; None if it is no token, or has ended."""
+        """Returns the token's user and refreshes its TTL; None if it is unknown or expired."""
         self._end_old(now)
         found = self._tokens.pop(text, None)
         if found is None:

@@ -1,7 +1,7 @@
-"""Users and roles, and whether they count: changed only by what the log says (A1 to A54).
+"""The replicated auth store: users, roles and whether authentication is enabled (A1 to A54).
 
-Passwords come hashed: the member that took the request hashed them before it was logged. Every change gives the rows
-that the database must hold for it, and refuses with the API's error before anything has changed.
+The receiving member hashes passwords before proposing them. Each change either returns the database rows to write or
+raises an API error with nothing modified.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import FROM_KEY
 
 ROOT: Final = "root"
-"""The user that must be there, and the role that may do everything."""
+"""The name of the mandatory user, and of the role with full access."""
 
 MAX_KEPT: Final = 10_000
-"""Rights are worked out once for each user who asks and each revision; so many are kept."""
+"""Size of the permission cache, which is keyed by user and auth revision."""
 
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
-"""What whoever was made without a password hears at each login (A8)."""
+"""The login error for a user created without a password (A8)."""
 
 Change = tuple[bytes, bytes | None]
-"""A row and its value, or None where it goes."""
+"""A row and its value; None deletes the row."""
 
 
 class AuthStore:
@@ -58,17 +58,16 @@ class AuthStore:
     def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         self.enabled = False
         self.takes_any_range = False
-        """Whether a permission may be for no key at all, as in etcd up to 3.5 (X27)."""
+        """Whether permissions may have an empty key range, as in etcd up to 3.5 (X27)."""
         self.revision = 1
-        self._since = 1  # tokens from before are void
+        self._since = 1  # earlier tokens are invalid
         self._users: dict[str, User] = {}
         self._users_since: dict[str, int] = {}  # the same for each user
         self._roles: dict[str, Role] = {}
         self.rights = lru_cache(MAX_KEPT)(self._work_out)
-        """What whoever asks (`pack_user`; empty: nobody) may do with keys.
+        """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
-        Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied for the name of a certificate that is no
-        user's.
+        Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
         """
         for key, value in rows:
             if key == STATE:
@@ -95,7 +94,7 @@ class AuthStore:
             AuthRoleRevokePermissionRequest: self._revoke_permission,
         }
 
-    # asking
+    # queries
 
     def _work_out(self, asks: bytes) -> Permissions:
         name = self.check_user(asks)
@@ -114,7 +113,7 @@ class AuthStore:
         )
 
     def check_user(self, asks: bytes) -> str:
-        """The name of whoever asks. Raises UserEmpty (A17), InvalidAuthToken (A16), or why his token was refused."""
+        """Returns the caller's name. Raises UserEmpty (A17), InvalidAuthToken (A16), or the token's own error."""
         if not asks:
             raise ApiError(errors.USER_EMPTY)
         known, revision = USER.unpack_from(asks)
@@ -132,11 +131,11 @@ class AuthStore:
             raise ApiError(errors.PERMISSION_DENIED)
 
     def _is_good(self, name: str, revision: int) -> bool:
-        """Whether a token that this user got at that revision is still one."""
+        """Whether a token issued to this user at that revision is still valid."""
         return name in self._users and revision >= max(self._since, self._users_since[name])
 
     def password_hash(self, name: str) -> bytes:
-        """What a password is compared with; empty where there is no such user. Raises AuthNotEnabled, NO_PASSWORD."""
+        """The user's password hash; empty for an unknown user. Raises AuthNotEnabled, NO_PASSWORD."""
         if not self.enabled:
             raise ApiError(errors.AUTH_NOT_ENABLED)
         user = self._users.get(name)
@@ -147,7 +146,7 @@ class AuthStore:
         return user.password
 
     def check_login(self, name: str, hashed: bytes) -> None:
-        """Whether this is still the hash that the user's password was compared with. Raises as above, AuthFailed."""
+        """Checks that the hash has not changed since the password was verified. Raises as above, and AuthFailed."""
         if not hashed or self.password_hash(name) != hashed:
             raise ApiError(errors.AUTH_FAILED)
 
@@ -156,11 +155,11 @@ class AuthStore:
         return AuthUserGetResponse(roles=self._user(name).roles)
 
     def holds(self, name: str, role: str) -> bool:
-        """Whether there is such a user, who has the role."""
+        """Whether the user exists and has the role."""
         return name in self._users and role in self._users[name].roles
 
     def permissions_of(self, role: str) -> AuthRoleGetResponse:
-        """Raises RoleNotFound. The role root, once it was made, has one permission, for everything (A45)."""
+        """Raises RoleNotFound. The root role, once created, has one permission that covers all keys (A45)."""
         found = self._role(role)
         if role == ROOT:
             return AuthRoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
@@ -174,10 +173,10 @@ class AuthStore:
         """All roles, sorted."""
         return AuthRoleListResponse(roles=sorted(self._roles, key=str.encode))
 
-    # changing
+    # updates
 
     def execute(self, request: Message) -> list[Change]:
-        """The rows that a request changes. Raises ApiError."""
+        """Applies a request and returns the changed rows. Raises ApiError."""
         rows = self._changes[type(request)](request)
         if rows:
             self.rights.cache_clear()
@@ -253,7 +252,7 @@ class AuthStore:
         return self._store_role(Role(name=request.name.encode()))
 
     def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
-        """It goes from all who have it (A44)."""
+        """Also revokes the role from all users (A44)."""
         if self.enabled and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         self._role(request.role)
@@ -329,7 +328,7 @@ class AuthStore:
 
 
 def _hash(text: str) -> bytes:
-    """A password's hash as it is stored: requests have it in base64. Raises NO_PASSWORD, as the reference does."""
+    """Decodes a request's base64 password hash. Raises NO_PASSWORD, as etcd does."""
     try:
         return b64decode(text, validate=True)
     except ValueError as error:
@@ -337,5 +336,5 @@ def _hash(text: str) -> bytes:
 
 
 def _text(name: bytes) -> str:
-    """Names are text in requests, and bytes where they are stored."""
+    """Names are strings in requests and bytes in storage."""
     return name.decode()
