@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import orjson
 
 from kvorum.node.datadir import FILE_MODE, DataDirError, failure
+from kvorum.pb.varint import varint
 
 REMOVED: Final = "the member has been permanently removed from the cluster"
 """What a removed member is told, and says at its end."""
@@ -99,23 +100,14 @@ def bootstrap_bytes(identity: MemberIdentity) -> bytes:
 
 
 def _member_message(member: FirstMember) -> bytes:
-    parts = [b"\x08" + _varint(member.id)]
+    parts = [b"\x08" + varint(member.id)]
     parts += [_field(2, member.name.encode())] if member.name else []
     parts += [_field(3, url.encode()) for url in member.peer_urls]
     return b"".join(parts)
 
 
 def _field(number: int, value: bytes) -> bytes:
-    return _varint(number << 3 | 2) + _varint(len(value)) + value
-
-
-def _varint(number: int) -> bytes:
-    out = bytearray()
-    while number >= 0x80:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)
+    return varint(number << 3 | 2) + varint(len(value)) + value
 
 
 def _path(data_dir: str) -> Path:

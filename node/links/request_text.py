@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.text_encoding import CEscape
 
 from kvorum.pb.pool import is_repeated
+from kvorum.pb.varint import read_varint
 
 TEXT_CHARS: Final = 2000
 """A text ends after about so many characters: clients choose how many operations a transaction has."""
@@ -72,7 +73,7 @@ def _scalar(field: FieldDescriptor, value: Any) -> str:
 def second_field(reply: bytes) -> int:
     """`deleted` of a DeleteRangeResponse, `succeeded` of a TxnResponse."""
     at = 2 + reply[1] if reply else 0
-    return _varint(reply, at + 1) if reply[at : at + 1] == b"\x10" else 0
+    return read_varint(reply, at + 1)[0] if reply[at : at + 1] == b"\x10" else 0
 
 
 def range_count(reply: bytes) -> int:
@@ -81,14 +82,4 @@ def range_count(reply: bytes) -> int:
     while at > 0 and reply[at - 1] & 0x80:
         at -= 1
     is_header_alone = not reply or len(reply) == 2 + reply[1]
-    return 0 if is_header_alone else _varint(reply, at)
-
-
-def _varint(data: bytes, at: int) -> int:
-    number = shift = 0
-    while True:
-        number |= (data[at] & 0x7F) << shift
-        if data[at] < 0x80:
-            return number
-        at += 1
-        shift += 7
+    return 0 if is_header_alone else read_varint(reply, at)[0]

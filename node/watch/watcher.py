@@ -9,7 +9,7 @@ from kvorum.node.links.events import Change
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV
 from kvorum.node.watch.outbox import Outbox
 from kvorum.node.watch.ranges import Range
-from kvorum.watch_replies import varint
+from kvorum.pb.varint import varint
 
 EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
 DELETE_TYPE: Final = b"\x08\x01"  # Event.type

@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.message import key_of, varint
+from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, META, TOMBSTONE_ROW_BYTES, history_from, versions_of
+from kvorum.pb.varint import varint
 
 _TABLE_NAME: Final = b"key"
 _NO_SUCCESSOR: Final = b"\xff" * 8

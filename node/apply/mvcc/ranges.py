@@ -13,13 +13,14 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import View
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
-from kvorum.node.apply.mvcc.message import SHORT, VARINT, strip_value, varint
+from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions
 from kvorum.node.apply.mvcc.pointers import has_pointer, load_all, metadata
 from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, SlicedRead
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
+from kvorum.pb.varint import SHORT, VARINT, varint
 
 _KEY: Final = RangeRequest.SortTarget.KEY
 _VALUE: Final = RangeRequest.SortTarget.VALUE

@@ -17,7 +17,7 @@ from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, read_history
 from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
-from kvorum.node.apply.mvcc.message import SHORT, VARINT, HeaderFields, Headers, varint
+from kvorum.node.apply.mvcc.message import HeaderFields, Headers
 from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, size_of
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
@@ -35,6 +35,7 @@ from kvorum.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
+from kvorum.pb.varint import SHORT, VARINT, varint
 
 __all__ = ["SlicedRead", "Store"]
 

@@ -9,11 +9,12 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
-from kvorum.node.apply.mvcc.message import Headers, key_of, repeated, strip_value, varint
+from kvorum.node.apply.mvcc.message import Headers, key_of, repeated, strip_value
 from kvorum.node.apply.mvcc.past import PastRange
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, SORT_KEYS, check_revision, key_values
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
+from kvorum.pb.varint import varint
 
 _FIRST_ROWS: Final = 10
 _MESSAGE_BYTES: Final = 4 << 20

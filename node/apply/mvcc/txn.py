@@ -11,10 +11,11 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.current import Entry, entry_of
 from kvorum.node.apply.mvcc.keyspace import Change, Keyspace, interval
-from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, Headers, repeated, varint
+from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, Headers, repeated
 from kvorum.node.apply.mvcc.ranges import range_at_once
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvorum.pb.varint import varint
 
 _EQUAL: Final = Compare.CompareResult.EQUAL
 _GREATER: Final = Compare.CompareResult.GREATER

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import deque
 
 from kvorum.node.apply.mvcc.keyspace import Keyspace
-from kvorum.node.apply.mvcc.message import Headers, varint
+from kvorum.node.apply.mvcc.message import Headers
 from kvorum.node.apply.mvcc.ranges import RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.txn import plan
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvorum.pb.varint import varint
 
 
 class TxnRead(SlicedRead):

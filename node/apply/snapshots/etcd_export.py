@@ -16,10 +16,10 @@ from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.message import varint
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, mark
 from kvorum.node.backup.writer import Row, write_database
 from kvorum.node.datadir import FILE_MODE
+from kvorum.pb.varint import varint
 
 LEASE_TABLE_END: Final = bytes((LEASE_TABLE[0] + 1,))
 CHECKPOINT_TABLE_END: Final = bytes((CHECKPOINT_TABLE[0] + 1,))

@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code, Status, unmarshal_error
+from kvorum.methods import STATUS
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.dispatch.slow_log import STATUS
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.frames import Process

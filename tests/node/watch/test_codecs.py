@@ -25,7 +25,7 @@ from kvorum.node.links.watches import ASK, ITEM, Create, decode_watches, encode_
 from kvorum.node.watch.watcher import event_field
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
-from kvorum.watch_replies import varint
+from kvorum.pb.varint import varint
 
 numbers = st.integers(0, 2**63 - 1)
 small = st.binary(max_size=20)

@@ -2,8 +2,9 @@
 
 import pytest
 
-from kvorum.node.apply.mvcc.message import SHORT, key_value, varint
+from kvorum.node.apply.mvcc.message import key_value
 from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.varint import SHORT, varint
 
 BORDERS = [1, 127, 128, SHORT - 1, SHORT, 16383, 16384, (SHORT << 7) - 1, SHORT << 7, 2**28, 2**63 - 1]
 
