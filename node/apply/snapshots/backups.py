@@ -49,7 +49,7 @@ class ExportJob(Protocol):
         """Aborts the export."""
 
 
-def write_in_subprocess(checkpoint: str, path: str) -> ExportJob:
+def export_in_subprocess(checkpoint: str, path: str) -> ExportJob:
     """Starts the export."""
     return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path)
 
@@ -67,7 +67,7 @@ class Backups:
         now: Callable[[], float],
         free_bytes: Callable[[], int],
         took: Callable[[float], None],
-        write: Callable[[str, str], ExportJob] = write_in_subprocess,
+        write: Callable[[str, str], ExportJob] = export_in_subprocess,
         files: Files | None = None,
         on_damage: Callable[[ReadFailed], None] = lambda _error: None,
     ) -> None:

@@ -31,8 +31,15 @@ from kvorum.pb.rpc_pb2 import (
     StatusResponse,
 )
 
-UNKNOWN_ALARM_ACTION = Status(errors.Code.INVALID_ARGUMENT, "etcdserver: unknown alarm action")
+UNKNOWN_ALARM_ACTION: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm action")
 """The reference has no answer to this (its member dies of it), so the text is ours."""
+
+UNKNOWN_METHOD: Final = Status(Code.UNKNOWN, "etcdserver: unknown method")
+
+VERSION: Final = re.compile(
+    r"(0*[0-9]{1,18})\.(0*[0-9]{1,18})(?:\.0*[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?"
+)
+"""A semantic version, whose patch and all that follows it may be left out."""
 
 
 def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
@@ -92,7 +99,7 @@ def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
         "HashKV": read(HashKVRequest, Op.HASH_KV),
         "Defragment": read(DefragmentRequest, Op.DEFRAGMENT),
         "MoveLeader": move_leader,
-        "Downgrade": handler(member),
+        "Downgrade": downgrade_handler(member),
     }
     guards = {name: guarded(member, handler) for name, handler in methods.items()}
     guards["Status"] = guarded(member, status, learner_serves=lambda _message: True)
@@ -128,21 +135,13 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     return response.SerializeToString()
 
 
-UNKNOWN_METHOD: Final = Status(Code.UNKNOWN, "etcdserver: unknown method")
-
-VERSION: Final = re.compile(
-    r"(0*[0-9]{1,18})\.(0*[0-9]{1,18})(?:\.0*[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?"
-)
-"""A semantic version, whose patch and all that follows it may be left out."""
-
-
 def read_target(version: str) -> str | None:
     """The version as the cluster counts versions, MAJOR.MINOR.0; None when it is none."""
     match = VERSION.fullmatch(version)
     return f"{match[1].lstrip('0') or 0}.{match[2].lstrip('0') or 0}.0" if match else None
 
 
-def handler(member: Member) -> Handler:
+def downgrade_handler(member: Member) -> Handler:
     """Answers one call."""
 
     def downgrade(sink: Sink, token: int, caller: Caller, message: bytes) -> None:

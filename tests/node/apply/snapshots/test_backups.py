@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.snapshot_install import remove_outgoing
-from kvorum.node.apply.snapshots.backups import Backups, ExportJob, write_in_subprocess
+from kvorum.node.apply.snapshots.backups import Backups, ExportJob, export_in_subprocess
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.backup import checksum
 from kvorum.node.backup.reader import BackupDatabase
@@ -93,7 +93,7 @@ def read(path: str) -> Summary:
 
 def test_the_file_holds_the_store(machine: MachineUnderTest, tmp_path: Path) -> None:
     machine.execute(normal(puts(1)))
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.backups.ask(16, 1)
     (front, number, is_made, path), *_ = under_test.answers()
     assert (front, number, is_made) == (16, 1, True)
@@ -130,7 +130,7 @@ def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, t
 
 
 def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: Path) -> None:
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.free_bytes = 1 << 20
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
@@ -142,7 +142,7 @@ def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: 
 def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp_path: Path) -> None:
     """The disk was full, and what was executed meanwhile is not written yet."""
     machine.store.put(PutRequest(key=b"k").SerializeToString())
-    under_test = BackupsUnderTest(machine, tmp_path / "snap", write_in_subprocess)
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.backups.ask(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
     assert (is_made, reason) == (False, "cannot create a snapshot: no disk space to commit the latest writes")
