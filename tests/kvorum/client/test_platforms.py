@@ -52,7 +52,7 @@ def test_kvorumctl(platform, kvorum_server):
         leader.send_signal(signal.SIGINT)
         assert leader.wait(30) == 0
     if platform == "win32":
-        assert "not supported" in run(*ctl[:2], "--endpoints=unix:socket", "get", "a", status=2)
+        assert "not supported" in run(*ctl[:2], "--endpoints=unix:socket", "get", "a", status=128)
 
 
 def test_servers_exit_with_a_message(platform):
