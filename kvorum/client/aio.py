@@ -1,4 +1,4 @@
-"""The client for asyncio. What a program does not use is not loaded."""
+"""`AsyncClient`, the client for asyncio. Features are imported on first use."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ P = ParamSpec("P")
 
 
 class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
-    """A client of a cluster, in one event loop.
+    """A client for asyncio, bound to one event loop.
 
         async with AsyncClient(["http://a:2379", "http://b:2379"]) as db:
             await db.put("cfg/mode", "fast")
 
-    It connects when the first call needs it. A call that meets a lost member goes on at another; a write does so only
-    if it surely was not applied, and else raises an error whose `maybe_applied` is true.
+    It connects at the first call, and fails over when a member is lost. A write is retried only if it was certainly not
+    applied; otherwise it raises an error whose `maybe_applied` is true.
     """
 
     def __init__(
@@ -60,9 +60,10 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         limits: ClientLimits | None = None,
         auto_sync: float | None = None,
     ) -> None:
-        """`endpoints`: `host:port` or URLs, in a list or with commas. `timeout`: seconds for each call that does not
-        say its own; None: any time. `limits`: of its connections, see `kvorum.wire.limits`. Raises ValueError for what
-        does not fit together, OSError for a file of `tls` that cannot be used."""
+        """`endpoints`: `host:port` or URLs, as a list or comma-separated. `token`: an authentication token, instead of
+        `user` and `password`. `timeout`: the default for each call in seconds; None waits forever. `limits`: message
+        sizes and keep-alive. `auto_sync`: replace the endpoints with the members' client URLs at this interval in
+        seconds. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
         from kvorum.client.core import Core
 
         self._core: Core = Core(
@@ -81,17 +82,17 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where it may connect."""
+        """The endpoints that the client may connect to."""
         return self._core.endpoints
 
     async def close(self) -> None:
-        """End all calls, watches and connections. Leases that are kept alive are left to expire."""
+        """Close all calls, watches and connections. Leases are no longer renewed, and expire."""
         if self._renewals is not None:
             self._renewals.close()
         await self._core.close()
 
     def forget(self) -> object:
-        """Begin anew in a forked child: what there was is the parent's, and must not even be collected here."""
+        """Reset in a forked child. Returns the parent's objects, which must not be garbage-collected here."""
         renewals, self._renewals = self._renewals, None
         return renewals, self._core.forget()
 
@@ -113,7 +114,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         keys_only: bool = False,
         timeout: Timeout = ...,
     ) -> AsyncIterator[KeyValue]:
-        """All keys of a range, however many: read in pages, all at one revision. `timeout` is that of a page."""
+        """Iterate over a range of any size, paginated at one revision. `timeout` applies to each page."""
         where = span(None, prefix, start, end)
         async for page in pages(self._core, where, revision=revision, keys_only=keys_only, timeout=timeout):
             for item in page.items:
@@ -131,8 +132,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         puts: bool = True,
         deletes: bool = True,
     ) -> AsyncWatch:
-        """The changes of a key or a range: those after revision `after`, or from now on. `previous`: with what was
-        there before."""
+        """Watch a key or a range, after revision `after` or from now on. `previous` includes the previous values."""
         from kvorum.client.watch import AsyncWatch
 
         where = span(key, prefix, start, end)
@@ -140,7 +140,8 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         return AsyncWatch(self._core, request)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> AsyncLease:
-        """A lease that is renewed in the background: `async with db.lease(10) as lease`. With `id` one that exists."""
+        """A lease that is kept alive in the background: `async with db.lease(10) as lease`. `id` adopts an existing
+        one."""
         from kvorum.client.leases import AsyncLease, LeaseRenewer
 
         if self._renewals is None:
@@ -150,20 +151,20 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     # Locks and elections.
 
     def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
-        """A lock: `async with db.lock("deploy") as lock`. It waits for as long as it takes, or `wait` seconds. A holder
-        that dies loses it after `ttl` seconds."""
+        """A distributed lock: `async with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
+        crashes loses the lock after `ttl` seconds."""
         from kvorum.client.recipes.locks import lock
 
         return lock(self._core, partial(self.lease, ttl), name, wait)
 
     def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
-        """Held by any number at a time, but not while somebody has the `write_lock` of the name."""
+        """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.recipes.locks import shared_lock
 
         return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=False)
 
     def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> AsyncLock:
-        """Held by one alone, while nobody has a `read_lock` of the name."""
+        """The exclusive side of a read-write lock."""
         from kvorum.client.recipes.locks import shared_lock
 
         return shared_lock(self._core, partial(self.lease, ttl), name, wait, write=True)
@@ -171,20 +172,19 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     def campaign(
         self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None
     ) -> AsyncTerm:
-        """Stand for election: `async with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
+        """Leader election: `async with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
         from kvorum.client.recipes.locks import campaign
 
         return campaign(self._core, partial(self.lease, ttl), name, value, wait)
 
     async def leader(self, name: Text, *, timeout: Timeout = ...) -> KeyValue | None:
-        """Who leads now: the value is what was announced."""
+        """The key and announced value of an election's leader, or None."""
         from kvorum.client.recipes.locks import leader
 
         return await leader(self._core, name, timeout)
 
     def leaders(self, name: Text) -> AsyncIterator[KeyValue]:
-        """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
-        quickly may be left out."""
+        """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
         from kvorum.client.recipes.locks import leaders
 
         return leaders(self._core, name)
@@ -192,31 +192,31 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     # Other recipes.
 
     def live(self, prefix: Text = b"") -> AsyncLive:
-        """All keys with a prefix as a dictionary that keeps itself up to date: `async with db.live("cfg/") as cfg`."""
+        """A prefix as a mapping that a watch keeps current: `async with db.live("cfg/") as cfg`."""
         from kvorum.client.recipes.live import AsyncLive
 
         return AsyncLive(self._core, prefix)
 
     def barrier(self, name: Text) -> AsyncBarrier:
-        """Where all wait while somebody holds it."""
+        """A barrier, which blocks waiters while it is held."""
         from kvorum.client.recipes.barriers import AsyncBarrier
 
         return AsyncBarrier(self._core, name)
 
     def double_barrier(self, name: Text, count: int, *, ttl: int = DEFAULT_TTL_S) -> AsyncDoubleBarrier:
-        """Where `count` processes begin together, and end together."""
+        """A barrier that `count` processes enter together and leave together."""
         from kvorum.client.recipes.barriers import AsyncDoubleBarrier
 
         return AsyncDoubleBarrier(self._core, partial(self.lease, ttl), name, count)
 
     def queue(self, name: Text) -> AsyncQueue:
-        """First in, first out."""
+        """A FIFO queue."""
         from kvorum.client.recipes.queues import AsyncQueue
 
         return AsyncQueue(self._core, name)
 
     def priority_queue(self, name: Text) -> AsyncPriorityQueue:
-        """The lowest number first."""
+        """A priority queue: the lowest number comes first."""
         from kvorum.client.recipes.queues import AsyncPriorityQueue
 
         return AsyncPriorityQueue(self._core, name)
@@ -224,77 +224,76 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
     def atomic(
         self, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], *, level: Level = "snapshot"
     ) -> Callable[P, Coroutine[Any, Any, T]]:
-        """Make a function a transaction: what it reads and writes through its first argument is done all or not at all,
-        and it runs again when others were faster. It must have no other effects."""
+        """Make a function a transaction (STM). Its reads and writes through its first argument commit atomically. It is
+        retried after a conflict, so it must have no other side effects."""
         from kvorum.client.recipes.stm import atomic
 
         return atomic(self._core, function, level)
 
     def namespace(self, prefix: Text) -> AsyncClient:
-        """The keys with a prefix as if they were all. It shares this client's connections."""
+        """A client that sees only the keys under a prefix, without the prefix. It shares this client's connections."""
         from kvorum.client.layers.namespace import PrefixedCore
 
         return client_of(PrefixedCore(self._core, to_bytes(prefix)))
 
     def ordered(self) -> AsyncClient:
-        """The same keys, read so that no answer is older than one before: for serializable reads, which may reach a
-        member that lags. It shares this client's connections."""
+        """A client whose serializable reads never return an older revision than before, even from a member that lags.
+        It shares this client's connections."""
         from kvorum.client.layers.ordering import OrderedCore
 
         return client_of(OrderedCore(self._core))
 
     def leasing(self, prefix: Text) -> AsyncClient:
-        """The same keys, of which those that it reads are kept in memory while nobody else writes them. All who write
-        them must do so by a client or a proxy with leasing, and the same prefix for its own keys. Close it to give up
-        what it has. Raises TypeError for a client that is such a view itself."""
+        """A client that caches the keys it reads until another client writes them. All writers must use a leasing
+        client or proxy with the same `prefix`, which holds the protocol's own keys. Close it to release its keys.
+        Raises TypeError on a namespaced, ordered or leasing client."""
         from kvorum.client.layers.base import CoreLayer
         from kvorum.client.leasing.core import LeasingCore
 
         if isinstance(self._core, CoreLayer):
-            raise TypeError("ask the client itself for leasing, and the result for a namespace")
+            raise TypeError("call leasing() on the client itself, before namespace() or ordered()")
         return client_of(LeasingCore(self._core, to_bytes(prefix)))
 
     def service(self, name: Text) -> AsyncService:
-        """Where the instances of a service listen, as gRPC programs in Go keep it."""
+        """The registry of a service's instances, compatible with the Go client's naming package."""
         from kvorum.client.recipes.naming import AsyncService
 
         return AsyncService(self._core, name)
 
     def mirror(self, prefix: Text = b"", *, revision: int = 0) -> AsyncMirror:
-        """Everything under a prefix, then all that changes there."""
+        """A source for copying a prefix: first all keys, then all changes."""
         from kvorum.client.recipes.mirror import AsyncMirror
 
         return AsyncMirror(self._core, prefix, revision)
 
     async def log_in(self, *, timeout: Timeout = ...) -> None:
-        """Log in now, and not with the first call: a wrong password shows at once. Without a user nothing happens."""
+        """Authenticate now instead of at the first call, to detect a wrong password. Does nothing without a user."""
         await self._core.log_in(self._core.limit(timeout))
 
-    # The API's own messages.
+    # Raw protobuf calls.
 
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """The reply to any unary request: `await db.call(api.RANGE, RangeRequest(key=b"a"))`. With `endpoint` only that
-        member is asked."""
+        """Send any unary request: `await db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
         return await self._core.ask(method, request, endpoint=endpoint, timeout=timeout)
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
-        """The replies to a request that has many, such as `api.SNAPSHOT`."""
+        """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""
         return self._core.replies(method, request, endpoint=endpoint, timeout=timeout)
 
     def watch_replies(
         self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
     ) -> AsyncWatchReplies:
-        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
-        revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
+        """A watch that yields raw responses, and resumes as `watch` does. `progress` includes progress notifications.
+        `seen` is a revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
         from kvorum.client.watch import AsyncWatchReplies
 
         return AsyncWatchReplies(self._core, request, progress=progress, seen=seen)
 
 
 def client_of(core: Core) -> AsyncClient:
-    """A client that makes its calls with this."""
+    """A client on top of this core."""
     client = AsyncClient.__new__(AsyncClient)
     client._core = core
     client._renewals = None

@@ -1,7 +1,4 @@
-"""The API's methods with their messages, for calls of one's own:
-
-reply = client.call(api.RANGE, RangeRequest(key=b"a"))
-"""
+"""The API's methods with their message types, for raw calls: `client.call(api.RANGE, RangeRequest(key=b"a"))`."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ R = TypeVar("R", bound=Message)
 
 
 class Method(NamedTuple, Generic[Q, R]):
-    """One request, one reply."""
+    """A unary method."""
 
     path: str
     request: type[Q]
@@ -25,7 +22,7 @@ class Method(NamedTuple, Generic[Q, R]):
 
 
 class StreamingMethod(NamedTuple, Generic[Q, R]):
-    """One request, any number of replies."""
+    """A server-streaming method."""
 
     path: str
     request: type[Q]

@@ -1,6 +1,6 @@
-"""What all of the client library makes its calls with: logins, repeats, deadlines, and errors with a name.
+"""The client's core: adds authentication, retries, deadlines and typed errors to the transport's calls.
 
-It lives in one event loop. It connects when the first call needs it.
+It belongs to one event loop, and connects at the first call.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 LOGINS: Final = 2
-"""How often a call logs in anew before the refusal is the caller's: a wrong password must not loop."""
+"""How often a call re-authenticates before it fails: a wrong password must not cause a loop."""
 
 PAUSE_S: Final = 0.025
 PAUSE_MAX_S: Final = 0.5
-"""Before a call is sent again that was surely not applied: doubled each time, with jitter."""
+"""The backoff before a retry: doubled each time, with jitter."""
 
 TIDY_S: Final = 1.0
-"""What `close` gives those who tidy up."""
+"""How long `close` waits for cleanup tasks."""
 
 
 class Core:
@@ -65,7 +65,7 @@ class Core:
         self._identity = settings.identity
         self._login: asyncio.Task[None] | None = None
         self._refusal: AwaitableCall | None = None
-        """How the last try of the login under way has ended."""
+        """The result of the current login's last attempt."""
         self._upstream: Upstream | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._closed = False
@@ -74,13 +74,13 @@ class Core:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where it may connect."""
+        """The endpoints that the client may connect to."""
         known = self._settings.endpoints if self._upstream is None else tuple(self._upstream.endpoints.all)
         return tuple(endpoint.address for endpoint in known)
 
     @property
     def upstream(self) -> Upstream:
-        """The way to the cluster; made when first asked for. Raises Closed, and RuntimeError in another event loop."""
+        """The transport, created on first use. Raises Closed, and RuntimeError in another event loop."""
         if self._closed:
             raise Closed("the client is closed", Code.CANCELLED)
         loop = asyncio.get_running_loop()
@@ -94,7 +94,7 @@ class Core:
                 self._settings.must_start_sync = False
                 self._sync = loop.create_task(follow_members(self, self._settings, self._settings.auto_sync_s))
         elif self._loop is not loop:
-            raise RuntimeError("this client belongs to another event loop: make one in each")
+            raise RuntimeError("this client belongs to another event loop: create one client per loop")
         return self._upstream
 
     async def close(self) -> None:
@@ -121,26 +121,26 @@ class Core:
         return kept
 
     def tidy(self, coroutine: Coroutine[Any, Any, object]) -> None:
-        """Have it done while the caller goes on, who has failed already; `close` waits for it a little."""
+        """Run cleanup in the background for a caller that has already failed. `close` waits for it briefly."""
 
         async def done() -> None:
             try:
                 await coroutine
             except EtcdError as error:
-                log().info("tidying up: %s", error)
+                log().info("cleanup failed: %s", error)
 
         task = asyncio.get_running_loop().create_task(done())
         self._tidying.add(task)
         task.add_done_callback(self._tidying.discard)
 
     def limit(self, timeout: Timeout) -> float | None:
-        """The seconds that a caller gives."""
+        """A call's timeout in seconds, with the default applied."""
         return self.timeout_s if isinstance(timeout, EllipsisType) else timeout
 
     # Unary calls.
 
     async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """The reply; raises EtcdError. With an endpoint only that is asked."""
+        """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
         path = method.path
         message = request.SerializeToString()
         upstream = self._upstream
@@ -173,7 +173,7 @@ class Core:
                     silence.in_flight -= 1
                     silence.answered = True
             else:
-                # It may be about a member that stands still for long, and has nowhere else to go.
+                # No failure detection: this member may be busy for long, and the call cannot fail over.
                 outcome = upstream.ask(path, message, identity.fields_anywhere, now, give_up_at, place)
                 await outcome
             code = outcome.code
@@ -202,7 +202,7 @@ class Core:
                 now = upstream.now()
                 continue
             if refusal is not None and code == Code.DEADLINE_EXCEEDED and not outcome.sent:
-                outcome = refusal  # a member's own word says more than that the others were not reached
+                outcome = refusal  # a member's error is more useful than the others being unreachable
             raise self._fault(outcome, doubt)
 
     def _fault(self, outcome: AwaitableCall, doubt: bool) -> EtcdError:
@@ -213,7 +213,7 @@ class Core:
     def _unreached(self) -> Unavailable:
         upstream = self._upstream
         assert upstream is not None
-        reasons = [f"{one.address}: {upstream.trouble(one) or 'no answer'}" for one in upstream.endpoints.all]
+        reasons = [f"{one.address}: {upstream.trouble(one) or 'no response'}" for one in upstream.endpoints.all]
         return Unavailable(f"no member could be reached in time ({'; '.join(reasons)})", Code.UNAVAILABLE)
 
     # Streams.
@@ -229,7 +229,7 @@ class Core:
         return self.channel(endpoint).stream(path, metadata, timeout_s)
 
     async def open(self, path: str, handler: CallHandler) -> tuple[ClientStream, str]:
-        """A stream at the endpoint in use whose replies go to the handler, and where that is."""
+        """Open a stream to the current endpoint, with a handler. Returns the stream and the address."""
         await self.log_in(DEFAULT_TIMEOUT_S)
         channel = self.channel()
         return channel.open(path, handler, self._identity.metadata), channel.address
@@ -237,7 +237,7 @@ class Core:
     async def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
-        """The replies to one request; raises EtcdError. Before the first has come each endpoint may be tried once."""
+        """Yield a call's responses; raises EtcdError. Until the first arrives, each endpoint may be tried once."""
         deadline = Deadline(self.limit(timeout))
         logins = 0
         tried: set[str] = set()
@@ -266,7 +266,7 @@ class Core:
                 call.cancel()
 
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
-        """Renew a lease once, on a stream for that alone; the reply's TTL is 0 when the lease is gone."""
+        """Renew a lease once, on a new stream. The response's TTL is 0 if the lease does not exist."""
         deadline = Deadline(self.limit(timeout))
         logins = 0
         pause_s = PAUSE_S
@@ -293,36 +293,36 @@ class Core:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     def expecting(self) -> AbstractContextManager[object]:
-        """Something is under way that a member answers at once: see `FailureDetector`."""
+        """Within the block a prompt response is expected; see `FailureDetector`."""
         assert self._silence is not None
         return self._silence
 
     def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        """What is awaited in its block may take so long; then it raises TimeoutError."""
+        """A timeout for the block, which raises TimeoutError."""
         return asyncio.timeout(seconds)
 
     async def pause(self, seconds: float) -> None:
-        """Wait, for half the time at least: many clients that have lost one member do not come back at once."""
+        """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
         await asyncio.sleep(seconds * random.uniform(0.5, 1.0))
 
     def end(self) -> None:
         """A watch was closed."""
 
     def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
-        """A watch as it goes out; see `namespaces`."""
+        """Lets a layer rewrite a watch request."""
         return request
 
     def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        """Its replies as they come back."""
+        """Lets a layer rewrite a watch response."""
         return reply
 
     @property
     def token(self) -> str | None:
-        """What calls carry now."""
+        """The current authentication token."""
         return self._identity.token
 
     def log_in_again(self, token: str | None) -> bool:
-        """A token was refused: whether the next call will have another."""
+        """Discard a rejected token. Returns whether the next call will have a new one."""
         return self._identity.forget(token)
 
     @property
@@ -348,7 +348,7 @@ class Core:
         return needs_failover(code, text, len(self.endpoints))
 
     def avoid(self, address: str) -> None:
-        """It does not serve: the next call goes elsewhere."""
+        """Send the next call to another endpoint than this one."""
         if self._upstream is not None:
             for endpoint in self._upstream.endpoints.all:
                 if endpoint.address == address:
@@ -358,11 +358,11 @@ class Core:
 
     @property
     def fields(self) -> Fields:
-        """The headers of a call, for those who go past `ask`."""
+        """The headers for calls that bypass `ask`."""
         return self._identity.fields
 
     async def log_in(self, timeout_s: float | None) -> None:
-        """Have a token, if one is needed."""
+        """Get a token if one is needed."""
         if self._identity.must_log_in:
             await self._logged_in(None if timeout_s is None else self.upstream.now() + timeout_s)
 
@@ -393,7 +393,7 @@ class Core:
                 raise error
 
     async def _authenticate(self, give_up_at: float | None) -> None:
-        """It has the usual time at least, since others may wait for it."""
+        """Takes at least the default timeout, since other callers may wait for it."""
         identity = self._identity
         request = identity.login_request()
         now = self.upstream.now
@@ -418,6 +418,6 @@ class Core:
 
 
 def _seen(task: asyncio.Task[None]) -> None:
-    """Nobody may wait any more for what it has ended with."""
+    """Retrieve the exception, in case no caller is waiting any more."""
     if not task.cancelled():
         task.exception()

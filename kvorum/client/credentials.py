@@ -1,4 +1,4 @@
-"""Who calls: what the headers of each call say of it. Shared by all ways that a client's calls take."""
+"""A client's credentials and current token, as request headers. The fast path and the event loop share them."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from kvorum.methods import HASH, HASH_KV, MEMBER_LIST, RANGE, SNAPSHOT, STATUS
 from kvorum.wire import grpc
 
 ANYWHERE: Final = frozenset({STATUS, HASH, HASH_KV, SNAPSHOT})
-"""Calls about the member that answers, which needs no leader for them."""
+"""Calls about the member itself, which need no leader."""
 
 Fields = tuple[tuple[bytes, bytes], ...]
 
 
 class Credentials:
-    """A user with a password, for whom tokens come and go; or a token that is given once and for all; or nobody."""
+    """A user and password that are exchanged for tokens, a fixed token, or neither."""
 
     def __init__(self, user: str | None, password: str | None, token: str | None) -> None:
         if (user is None) != (password is None):
-            raise ValueError("user and password belong together: give both or none")
+            raise ValueError("user and password must be given together")
         self.user = user
         self.password = password
         self.take(token)
 
     def login_request(self) -> bytes:
-        """What a server is asked for a token with."""
+        """The serialized AuthenticateRequest."""
         from kvorum.pb.plain import AuthenticateRequest
 
         return AuthenticateRequest(name=self.user or "", password=self.password or "").SerializeToString()
 
     def take(self, token: str | None) -> None:
-        """Calls show this token from now on; empty: the server wants none.
+        """Send this token from now on; it is empty if authentication is disabled.
 
-        `hasleader` has a member refuse at once, and surely not do, what it could not do without a leader.
+        With `hasleader`, a member without a leader rejects a call immediately, and certainly does not apply it.
         """
         self.token = token
         self.must_log_in = token is None and self.user is not None
@@ -43,7 +43,7 @@ class Credentials:
         self.fields_anywhere: Fields = tuple(grpc.encode_metadata(shown))
 
     def forget(self, token: str | None) -> bool:
-        """A token was refused, though another call may have a newer one already. Whether the next call has another."""
+        """Discard a rejected token, unless it was already replaced. Returns whether the next call has a new one."""
         if self.user is None:
             return False
         if self.token == token:

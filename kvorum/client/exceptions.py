@@ -1,6 +1,6 @@
-"""What calls of the client library raise, and how the API's codes and texts become that.
+"""The client's exceptions, and their mapping from gRPC statuses.
 
-One code covers very different cases, so the text is looked at first.
+One status code covers very different errors, so the message is matched first.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class EtcdError(Exception):
-    """A call failed. `message` is the server's text, `code` the gRPC status code, `endpoint` who answered."""
+    """The base of all errors. `message` is the server's text, `code` the gRPC status and `endpoint` the member."""
 
     def __init__(self, message: str, code: int = Code.UNKNOWN, endpoint: str = "", maybe_applied: bool = False) -> None:
         super().__init__(message)
@@ -24,7 +24,7 @@ class EtcdError(Exception):
         self.code = Code(code) if code in CODE_NAMES else code
         self.endpoint = endpoint
         self.maybe_applied = maybe_applied
-        """Whether a write may have been done all the same: read before you repeat it."""
+        """Whether a write may have been applied despite the error: read before retrying it."""
 
     def __str__(self) -> str:
         where = f" ({self.endpoint})" if self.endpoint else ""
@@ -33,28 +33,28 @@ class EtcdError(Exception):
 
 
 class Unavailable(EtcdError, ConnectionError):
-    """No member could be reached, or none that serves."""
+    """No member is reachable and able to serve."""
 
 
 class Timeout(EtcdError, TimeoutError):
-    """No answer came in time."""
+    """No response arrived in time."""
 
 
 class AuthError(EtcdError):
-    """The server wants to know, or does not believe, who calls."""
+    """Authentication or authorization failed."""
 
 
 class LoginFailed(AuthError):
-    """User and password are not accepted."""
+    """The user name or password is wrong."""
 
 
 class PermissionDenied(AuthError, PermissionError):
-    """The user may not do this."""
+    """The user lacks the permission."""
 
 
 class Compacted(EtcdError):
-    """The history that was asked for is gone. `revision` is the oldest that can still be had, 0 if the server did not
-    say; `watched` is what a watch was on."""
+    """The requested revision was compacted. `revision` is the oldest available one, or 0 if unknown. `watched` names a
+    watch's range."""
 
     def __init__(
         self,
@@ -85,11 +85,11 @@ class RolledBack(Compacted):
 
 
 class FutureRevision(EtcdError):
-    """The revision that was asked for has not been reached."""
+    """The cluster has not reached the requested revision."""
 
 
 class Conflict(EtcdError):
-    """The key is not what the caller thought. `current` is what it is; None: it does not exist."""
+    """A compare-and-swap failed. `current` is the key's current state, or None if it does not exist."""
 
     def __init__(self, message: str, current: KeyValue | None = None) -> None:
         super().__init__(message, Code.FAILED_PRECONDITION)
@@ -101,11 +101,11 @@ class LeaseNotFound(EtcdError):
 
 
 class InvalidRequest(EtcdError, ValueError):
-    """The server does not take such a request."""
+    """The request is invalid."""
 
 
 class Refused(EtcdError):
-    """The cluster's state does not allow it: something exists already, or does not, or is switched off."""
+    """A precondition failed: something already exists, does not exist or is disabled."""
 
 
 class NoSpace(EtcdError):
@@ -114,11 +114,11 @@ class NoSpace(EtcdError):
 
 
 class Busy(EtcdError):
-    """The server has too much to do; nothing was applied."""
+    """The server is overloaded or a rate limit is exceeded. Nothing was applied."""
 
 
 class Corrupt(EtcdError):
-    """The cluster has found its members to differ."""
+    """The members' data differ, or a snapshot is corrupt."""
 
 
 class Closed(EtcdError):
@@ -126,19 +126,19 @@ class Closed(EtcdError):
 
 
 class LockError(EtcdError):
-    """A lock or an election is not what the caller wanted it to be."""
+    """The base of lock and election errors."""
 
 
 class LockTimeout(LockError, TimeoutError):
-    """Somebody else held it for as long as the caller would wait."""
+    """The lock was not acquired in time."""
 
 
 class LockLost(LockError):
-    """It was held and is no longer: its lease is gone."""
+    """The lock or leadership was lost with its lease."""
 
 
 class NotLeader(LockError):
-    """The caller does not lead."""
+    """The caller or member is not the leader."""
 
 
 _BY_STATUS: Final[Mapping[Status, type[EtcdError]]] = {
@@ -173,14 +173,14 @@ _BY_CODE: Final[Mapping[int, type[EtcdError]]] = {
 }
 
 _TOO_LARGE: Final = "grpc: received message larger than max"
-"""No later moment is better for it."""
+"""A retry would not help."""
 
 TOKEN_REFUSED: Final = (
     errors.INVALID_AUTH_TOKEN.message,
     errors.AUTH_OLD_REVISION.message,
     errors.USER_EMPTY.message,
 )
-"""Who is answered with one of these logs in anew; nothing was applied."""
+"""After these errors the client re-authenticates. Nothing was applied."""
 
 NOT_APPLIED: Final = frozenset(
     {
@@ -190,16 +190,16 @@ NOT_APPLIED: Final = frozenset(
         errors.UNHEALTHY.message,
     }
 )
-"""Refusals that another member, or a later moment, may not repeat; nothing was applied."""
+"""Errors that a retry may not meet again. Nothing was applied."""
 
 _REFUSALS: Final = frozenset({*NOT_APPLIED, *TOKEN_REFUSED, errors.MEMBER_NOT_ENOUGH_STARTED.message})
-"""After these surely nothing was done, whatever their codes are."""
+"""After these errors nothing was applied, whatever their status codes are."""
 
 _DOUBTFUL: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL)
 
 
 def may_be_applied(code: int, text: str) -> bool:
-    """Whether a write that was sent and ended so may have been done."""
+    """Whether a write that was sent and failed with this status may have been applied."""
     return (code in _DOUBTFUL and text not in _REFUSALS) or text == errors.NO_SPACE.message
 
 
@@ -209,7 +209,7 @@ def needs_failover(code: int, text: str, endpoints: int) -> bool:
 
 
 def fault(code: int, text: str, endpoint: str = "", maybe_applied: bool = False) -> EtcdError:
-    """The exception for how a call ended."""
+    """The exception for a status."""
     kind = _BY_TEXT.get(text) or _BY_CODE.get(code, EtcdError)
     if kind is Busy and text.startswith(_TOO_LARGE):
         kind = InvalidRequest

@@ -1,4 +1,7 @@
-"""What calls are made with, as those see it who make them. It loads nothing that a single call might not need."""
+"""Interfaces, defaults and lease timing that the client's asyncio core and blocking fast path share.
+
+It imports only what a single unary call needs.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 Timeout = float | EllipsisType | None
-"""Seconds that a call may take; `...`: the client's default; None: any time."""
+"""A timeout in seconds; `...` is the client's default, and None is no timeout."""
 
 LOCAL: Final = "127.0.0.1:2379"
 DEFAULT_TIMEOUT_S: Final = 5.0
@@ -27,7 +30,7 @@ DEFAULT_TTL_S: Final = 60
 
 
 class Deadline:
-    """Of a call that makes several requests: together they take no longer than the caller allows."""
+    """One timeout shared by the requests of a call."""
 
     __slots__ = ("_at",)
 
@@ -36,7 +39,7 @@ class Deadline:
 
     @property
     def left_s(self) -> float | None:
-        """What the next request may take."""
+        """The timeout for the next request."""
         return None if self._at is None else max(0.0, self._at - time.monotonic())
 
     @property
@@ -45,7 +48,7 @@ class Deadline:
 
 
 MARGIN: Final = 0.1
-"""A lease counts as lost when so much of its time, a second at most, is left: who has a lock by it must stop first."""
+"""A lease counts as lost with this share of its TTL left, at most a second, so that a lock's holder stops in time."""
 
 
 def renew_at(asked_at: float, ttl: int) -> float:
@@ -60,24 +63,24 @@ def lost_at(asked_at: float, ttl: int) -> float:
 
 
 class UnaryCore(Protocol):
-    """See `Core`."""
+    """The part of `Core` that unary calls use."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where it may connect."""
+        """The endpoints that the client may connect to."""
 
     @property
     def current(self) -> str:
         """The endpoint in use."""
 
     def limit(self, timeout: Timeout) -> float | None:
-        """The seconds that a caller gives."""
+        """A call's timeout in seconds, with the default applied."""
 
     async def ask(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """The reply; raises EtcdError. With an endpoint only that is asked."""
+        """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
 
     async def log_in(self, timeout_s: float | None) -> None:
-        """Have a token, if one is needed."""
+        """Get a token if one is needed."""
 
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
         """Renew a lease once; the reply's TTL is 0 when the lease is gone."""
@@ -89,11 +92,11 @@ class UnaryCore(Protocol):
 
 
 class OpenCall(Protocol):
-    """A streaming call under way; see `kvorum.wire.client.Call`."""
+    """A streaming call in flight; see `kvorum.wire.client.Call`."""
 
     @property
     def address(self) -> str:
-        """Where it was made."""
+        """The member's address."""
 
     @property
     def pending(self) -> deque[bytes]:
@@ -107,25 +110,25 @@ class OpenCall(Protocol):
         Raises TimeoutError if none has arrived by `until` (monotonic clock), up to a second late."""
 
     def take(self) -> bytes:
-        """One of `pending`."""
+        """Remove and return the first of `pending`."""
 
     def take_all(self) -> None:
-        """All `pending` have been read there."""
+        """Mark all of `pending` as read."""
 
     def cancel(self) -> None:
         """End the call now."""
 
 
 class StreamingCore(Protocol):
-    """What watches are made with: see `Core`."""
+    """The part of `Core` that watches use."""
 
     @property
     def timeout_s(self) -> float | None:
-        """Seconds that a call may take unless its caller says otherwise."""
+        """The default timeout of a call."""
 
     @property
     def token(self) -> str | None:
-        """What calls carry now."""
+        """The current authentication token."""
 
     async def ask(self, method: Method[Q, R], request: Q) -> R:
         """The reply; raises EtcdError."""
@@ -134,28 +137,28 @@ class StreamingCore(Protocol):
         """A streaming call at the endpoint in use."""
 
     def expecting(self) -> AbstractContextManager[object]:
-        """Something is under way that a member answers at once."""
+        """Within the block a prompt response is expected."""
 
     def fails_over(self, code: int, text: str) -> bool:
         """Whether a stream that failed so is retried at the next endpoint."""
 
     def avoid(self, address: str) -> None:
-        """It does not serve: the next call goes elsewhere."""
+        """Send the next call to another endpoint than this one."""
 
     def log_in_again(self, token: str | None) -> bool:
-        """A token was refused: whether the next call will have another."""
+        """Discard a rejected token. Returns whether the next call will have a new one."""
 
     def to_watch(self, request: rpc.WatchCreateRequest) -> rpc.WatchCreateRequest:
-        """A watch as it goes out."""
+        """Lets a layer rewrite a watch request."""
 
     def from_watch(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
-        """Its replies as they come back."""
+        """Lets a layer rewrite a watch response."""
 
     def within(self, seconds: float | None) -> AbstractAsyncContextManager[object]:
-        """What is awaited in its block may take so long; then it raises TimeoutError."""
+        """A timeout for the block, which raises TimeoutError."""
 
     async def pause(self, seconds: float) -> None:
-        """Wait, for half the time at least: many clients that have lost one member do not come back at once."""
+        """Sleep for 50 to 100 % of the time, so that the clients of a lost member do not reconnect together."""
 
     def end(self) -> None:
         """The watch was closed."""

@@ -1,6 +1,6 @@
-"""Leases that are renewed in the background, and tell of their loss before others can take what they protect.
+"""The client's lease keep-alive, which reports a lost lease before the server can expire it.
 
-A lease's time counts from the moment its renewal was sent, by the monotonic clock: the server counts from a later one.
+The TTL counts from when a renewal was sent, by the monotonic clock. The server counts from a later moment.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ from kvorum.wire.calls import ClientStream
 
 PAUSE_S: Final = 0.02
 PAUSE_MAX_S: Final = 0.5
-"""Before the stream is opened again: none after one that has served, then doubled, with jitter."""
+"""The backoff before the stream is reopened: none after a working stream, then doubled, with jitter."""
 
 
 class AsyncLease:
-    """A lease that is renewed until it is closed. `async with` grants it and revokes it at the end."""
+    """A lease that is kept alive in the background. `async with` grants it, and revokes it at the end."""
 
     def __init__(self, core: Core, renewals: LeaseRenewer, ttl: int, id: int = 0) -> None:
         self._core = core
         self._renewals = renewals
         self.id = id
-        """Its number; 0 until it is granted."""
+        """The lease ID; 0 until it is granted."""
         self.ttl = ttl
-        """Seconds that a renewal gives."""
+        """The granted TTL in seconds."""
         self.lost = asyncio.Event()
-        """Set when it is gone: expired, revoked, or not renewed in time. Never set by closing it."""
+        """Set when the lease has expired, was revoked or was not renewed in time. `close` does not set it."""
         self.ends_at = 0.0
-        """By the monotonic clock: when it must count as lost unless it is renewed before."""
+        """When the lease counts as lost unless it is renewed, by the monotonic clock."""
         self._listeners: list[Callable[[], object]] = []
 
     @property
     def alive(self) -> bool:
-        """Whether its keys surely still exist."""
+        """Whether the lease certainly has not expired."""
         return self.ends_at > 0 and not self.lost.is_set() and time.monotonic() < self.ends_at
 
     async def open(self, *, timeout: Timeout = ...) -> Self:
-        """Grant it and renew it from now on. With the number of a lease that exists it takes that over."""
+        """Grant the lease, or adopt the one with the given ID, and keep it alive."""
         loop = asyncio.get_running_loop()
         asked_at = loop.time()
         if self.id:
@@ -69,19 +69,19 @@ class AsyncLease:
         return self
 
     async def leave(self) -> None:
-        """Renew it no more, and let it end by itself."""
+        """Stop renewing the lease and let it expire."""
         self._renewals.remove(self)
 
     async def close(self, *, timeout: Timeout = ...) -> None:
-        """Revoke it, which deletes its keys. If no member can be reached they end when its time is over: nobody renews
-        it any more. Closing again, or after it was lost, does nothing."""
+        """Revoke the lease, which deletes its keys. If no member is reachable, it is left to expire. Does nothing if it
+        is closed or lost."""
         if self._renewals.remove(self):
             try:
                 await revoke(self._core, self.id, timeout)
             except LeaseNotFound:
                 pass
             except (Unavailable, TimedOut) as error:
-                log().warning("lease %x could not be revoked, and ends by itself: %s", self.id, error)
+                log().warning("lease %x could not be revoked, and is left to expire: %s", self.id, error)
 
     async def __aenter__(self) -> Self:
         return await self.open()
@@ -98,19 +98,19 @@ class AsyncLease:
     # For recipes.
 
     def when_lost(self, listener: Callable[[], object]) -> None:
-        """Have it called once, when the lease is lost."""
+        """Call `listener` once when the lease is lost."""
         if self.lost.is_set():
             listener()
         else:
             self._listeners.append(listener)
 
     def forget(self, listener: Callable[[], object]) -> None:
-        """No longer call it."""
+        """Remove a listener of `when_lost`."""
         if listener in self._listeners:
             self._listeners.remove(listener)
 
     def on_lost(self) -> None:
-        """It is gone."""
+        """Mark the lease as lost, and call the listeners."""
         if not self.lost.is_set():
             self.lost.set()
             listeners, self._listeners = self._listeners, []
@@ -127,7 +127,7 @@ class _Kept:
         self.lease = lease
         self.due_at = due_at
         self.asked: deque[float] = deque()
-        """When the renewals were sent that have no answer yet."""
+        """The send times of the renewals in flight."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -153,7 +153,7 @@ class LeaseRenewer:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def remove(self, lease: AsyncLease) -> bool:
-        """Renew it no more; whether it was being renewed."""
+        """Stop renewing the lease. Returns whether it was being renewed."""
         kept = self._kept.get(lease.id)
         if kept is None or kept.lease is not lease:
             return False
@@ -164,7 +164,7 @@ class LeaseRenewer:
         return True
 
     def close(self) -> None:
-        """The client is closed: nobody renews them any more."""
+        """Stop all renewals, and mark the leases as lost."""
         if self._task is not None:
             self._task.cancel()
         for kept in list(self._kept.values()):
@@ -200,7 +200,7 @@ class LeaseRenewer:
     def on_writable(self) -> None:
         """Renewals are small: they wait in the stream."""
 
-    # Within.
+    # Internals.
 
     def _lives(self, kept: _Kept, asked_at: float) -> None:
         ttl = kept.lease.ttl
@@ -214,7 +214,7 @@ class LeaseRenewer:
             kept.lease.on_lost()
 
     def _restart(self) -> None:
-        """The stream is of no use: the next one is opened elsewhere."""
+        """Reopen the stream at another endpoint."""
         stream = self._stream
         if stream is not None:
             self._core.avoid(self._address)

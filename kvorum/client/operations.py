@@ -1,4 +1,4 @@
-"""What a transaction is made of: operations and conditions, and how both become messages of the API.
+"""The operations and conditions of the client's transactions, and their protobuf messages.
 
 db.txn(when=[missing("job/7")], then=[Put("job/7", "me")], other=[Get("job/7")])
 db.txn(when=[Key("a").version > 2, Key("b").value == "x"], then=[Delete(prefix="old/")])
@@ -17,27 +17,27 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 class Operation(Protocol):
-    """A part of a transaction."""
+    """An operation in a transaction."""
 
     def to_message(self) -> rpc.RequestOp:
-        """As the API has it."""
+        """The protobuf message."""
 
     def result(self, reply: rpc.ResponseOp) -> Any:
-        """What the caller gets for it."""
+        """The operation's result, from its response."""
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Write a key. `lease`: it ends with that."""
+    """Write a key, optionally attached to `lease`."""
 
     key: Text
     value: Text
     lease: LeaseId | None = 0
     previous: bool = False
-    """Whether the result has what it replaced."""
+    """Whether the result includes the previous value."""
 
     def to_request(self) -> rpc.PutRequest:
-        """As the API has it."""
+        """The protobuf message."""
         return put_request(self.key, self.value, self.lease, self.previous)
 
     def to_message(self) -> rpc.RequestOp:
@@ -49,7 +49,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Read a key, or a range, see `span`."""
+    """Read a key, a prefix, or the range [`start`, `end`)."""
 
     key: Text | None = None
     prefix: Text | None = field(default=None, kw_only=True)
@@ -82,17 +82,17 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a key, or a range, see `span`."""
+    """Delete a key, a prefix, or the range [`start`, `end`)."""
 
     key: Text | None = None
     prefix: Text | None = field(default=None, kw_only=True)
     start: Text | None = field(default=None, kw_only=True)
     end: Text | None = field(default=None, kw_only=True)
     previous: bool = field(default=False, kw_only=True)
-    """Whether the result has what was deleted."""
+    """Whether the result includes the deleted keys."""
 
     def to_request(self) -> rpc.DeleteRangeRequest:
-        """As the API has it."""
+        """The protobuf message."""
         key, end = span(self.key, self.prefix, self.start, self.end)
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=self.previous)
 
@@ -105,20 +105,20 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Txn:
-    """A transaction, also within another."""
+    """A transaction, which can be nested in another."""
 
     when: Sequence[Condition] = ()
     then: Sequence[Operation] = ()
     other: Sequence[Operation] = ()
 
     def to_request(self) -> rpc.TxnRequest:
-        """As the API has it. Raises TypeError for what is no part of a transaction."""
+        """The protobuf message. Raises TypeError for an invalid condition or operation."""
         for condition in self.when:
             if not isinstance(condition, Condition):
-                raise TypeError(f"a condition is made of Key, missing or exists, not {type(condition).__name__}")
+                raise TypeError(f"a condition must be built with Key, missing or exists, not {type(condition).__name__}")
         for operation in (*self.then, *self.other):
             if not hasattr(operation, "to_message"):
-                raise TypeError(f"an operation is Put, Get, Delete or Txn, not {type(operation).__name__}")
+                raise TypeError(f"an operation must be Put, Get, Delete or Txn, not {type(operation).__name__}")
         return rpc.TxnRequest(
             compare=[condition.to_message() for condition in self.when],
             success=[operation.to_message() for operation in self.then],
@@ -140,7 +140,7 @@ class Txn:
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A comparison that a transaction makes first. Of a range all its keys must satisfy it."""
+    """A comparison that guards a transaction. For a range, every key must satisfy it."""
 
     where: tuple[bytes, bytes]
     target: Literal["version", "create_revision", "mod_revision", "value", "lease"]
@@ -148,7 +148,7 @@ class Condition:
     wanted: int | bytes
 
     def to_message(self) -> rpc.Compare:
-        """As the API has it."""
+        """The protobuf message."""
         message = rpc.Compare(result=self.result, target=_TARGETS[self.target], key=self.where[0])
         if self.where[1]:
             message.range_end = self.where[1]
@@ -166,7 +166,7 @@ _TARGETS: Final = {
 
 
 class _Number:
-    """One number of a key, to be compared."""
+    """A numeric field of a key, for comparisons."""
 
     __slots__ = ("_target", "_where")
 
@@ -194,7 +194,7 @@ class _Number:
 
 
 class _Value:
-    """The value of a key, to be compared. That of a missing key is like no other: every comparison fails."""
+    """The value of a key, for comparisons. They all fail for a missing key."""
 
     __slots__ = ("_where",)
 
@@ -217,8 +217,7 @@ class _Value:
 
 
 class Key:
-    """A key, or a range of them (see `span`), for conditions: `Key("a").version == 3`. All numbers of a missing key
-    are 0."""
+    """A key or a range, for building conditions: `Key("a").version == 3`. All numbers of a missing key are 0."""
 
     __slots__ = ("_where",)
 
@@ -254,10 +253,10 @@ class Key:
 
 
 def missing(key: Text) -> Condition:
-    """The key does not exist."""
+    """The condition that a key does not exist."""
     return Key(key).create_revision == 0
 
 
 def exists(key: Text) -> Condition:
-    """The key exists."""
+    """The condition that a key exists."""
     return Key(key).create_revision > 0

@@ -1,4 +1,4 @@
-"""Reads and writes as messages of the API."""
+"""Builds protobuf requests from the arguments of the client's methods."""
 
 from __future__ import annotations
 
@@ -30,23 +30,23 @@ class HasLease(Protocol):
 
 
 LeaseId = int | HasLease
-"""A lease by its number, or what holds one."""
+"""A lease ID, or an object that has one."""
 
 
 def lease_id(lease: LeaseId) -> int:
-    """Its number. Raises TypeError for what is no lease."""
+    """The ID. Raises TypeError for anything but a lease."""
     number = lease if isinstance(lease, int) else getattr(lease, "id", None)
     if not isinstance(number, int):
-        raise TypeError(f"a lease is its number, or what lease() gives, not {type(lease).__name__}")
+        raise TypeError(f"a lease must be an ID or the result of lease(), not {type(lease).__name__}")
     return number
 
 
 def span(
     key: Text | None = None, prefix: Text | None = None, start: Text | None = None, end: Text | None = None
 ) -> tuple[bytes, bytes]:
-    """The API's (key, range_end) of one key, of all with a prefix, or of those from `start` on and before `end`.
+    """The (key, range_end) of one key, a prefix, or [`start`, `end`).
 
-    Raises TypeError unless it is exactly one of the three: nobody deletes everything by forgetting an argument.
+    Raises TypeError unless exactly one is given, so that a forgotten argument cannot delete everything.
     """
     given = (key is not None) + (prefix is not None) + (start is not None or end is not None)
     if given != 1:
@@ -70,7 +70,7 @@ def range_request(
     keys_only: bool = False,
     count_only: bool = False,
 ) -> rpc.RangeRequest:
-    """A read as the API has it."""
+    """Build a RangeRequest."""
     request = rpc.RangeRequest(
         key=where[0],
         range_end=where[1],
@@ -81,7 +81,7 @@ def range_request(
         count_only=count_only,
     )
     if sort is not None and sort not in _SORTS:
-        raise ValueError(f"sort is one of {', '.join(_SORTS)}, not {sort!r}")
+        raise ValueError(f"sort must be one of {', '.join(_SORTS)}, not {sort!r}")
     if sort is not None or descending:
         request.sort_target = _SORTS[sort or "key"]
         request.sort_order = rpc.RangeRequest.DESCEND if descending else rpc.RangeRequest.ASCEND
@@ -89,7 +89,7 @@ def range_request(
 
 
 def put_request(key: Text, value: Text, lease: LeaseId | None, previous: bool) -> rpc.PutRequest:
-    """A write as the API has it. What is not given is not set either, which takes half the time."""
+    """Build a PutRequest. Leaving default fields unset halves the time."""
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value))
     if lease != 0 and lease is not None:
         request.lease = lease_id(lease)
@@ -101,7 +101,7 @@ def put_request(key: Text, value: Text, lease: LeaseId | None, previous: bool) -
 def watch_request(
     where: tuple[bytes, bytes], *, after: int | None, previous: bool, puts: bool, deletes: bool
 ) -> rpc.WatchCreateRequest:
-    """A watch as the API has it."""
+    """Build a WatchCreateRequest."""
     request = rpc.WatchCreateRequest(
         key=where[0], range_end=where[1], start_revision=0 if after is None else after + 1, prev_kv=previous
     )

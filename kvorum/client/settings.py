@@ -1,4 +1,4 @@
-"""What a client is told: where the cluster is, whom to trust, who calls."""
+"""A client's validated settings: endpoints, TLS, credentials and timeouts."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ LIMITS: Final = ClientLimits(keepalive_interval_s=10.0, keepalive_timeout_s=5.0,
 
 
 class TLS(NamedTuple):
-    """How connections are secured. Files are read at once, so that a wrong one is found where it is named. Once they
-    are renewed, new connections use the new ones; while half of them is written, the old."""
+    """TLS and mTLS settings. The client checks the files when it is created, and reloads them for new connections after
+    a rotation. While the new files are unusable, it keeps the old ones."""
 
     ca: str | os.PathLike[str] | None = None
-    """Whose certificates servers must have (PEM); None: the system's authorities."""
+    """The CA bundle (PEM) that verifies servers; None is the system's."""
     certificate: str | os.PathLike[str] | None = None
-    """The client's own (PEM), with `key`."""
+    """The client certificate (PEM) for mTLS. Requires `key`."""
     key: str | os.PathLike[str] | None = None
     server_name: str | None = None
-    """What the server's certificate must be for, instead of the endpoint's host."""
+    """The name to verify in the server's certificate, instead of the endpoint's host."""
     verify: bool = True
-    """False: any server is taken for the right one. Only for tests."""
+    """False skips verification of the server. Only for tests."""
 
     def context(self) -> ssl.SSLContext:
-        """Raises OSError for a file that cannot be used, ValueError for half a pair."""
+        """The SSL context. Raises OSError for an unusable file, and ValueError for only one of certificate and key."""
         from pathlib import Path
 
         from kvorum.wire.tls import Reloadable, ReloadingContext, client_context
 
         if (self.certificate is None) != (self.key is None):
-            raise ValueError("certificate and key belong together: give both or none")
+            raise ValueError("certificate and key must be given together")
         ca, certificate, key = (Path(file) if file else None for file in (self.ca, self.certificate, self.key))
         contexts = Reloadable(
             [str(file) for file in (ca, certificate, key) if file],
@@ -52,8 +52,7 @@ class TLS(NamedTuple):
 
 
 class Settings:
-    """All that one client is told. Raises ValueError for what does not fit together, OSError for a file of `tls` that
-    cannot be used."""
+    """One client's settings. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
 
     def __init__(
         self,
@@ -81,11 +80,11 @@ class Settings:
         secure = tls is not None or self.endpoints[0].secure is True
         self.context = (tls or TLS()).context() if secure else None
         if not secure and (user is not None or token is not None):
-            log().warning("the password travels without TLS: whoever is on the way can read it")
+            log().warning("credentials are sent in plain text, without TLS")
 
 
 def read_endpoints(endpoints: str | Sequence[str], tls: TLS | None) -> tuple[Endpoint, ...]:
-    """Raises ValueError for what is no endpoint, or does not go with the others or with `tls`."""
+    """Raises ValueError for a malformed endpoint, or a scheme that conflicts with the others or with `tls`."""
     given = [part.strip() for part in endpoints.split(",")] if isinstance(endpoints, str) else list(endpoints)
     if not given:
         raise ValueError("no endpoints")
@@ -94,12 +93,12 @@ def read_endpoints(endpoints: str | Sequence[str], tls: TLS | None) -> tuple[End
     if True in secure and False in secure:
         raise ValueError("some endpoints are https, some http: all must be the same")
     if False in secure and tls is not None:
-        raise ValueError("TLS is asked for, but the endpoints are http")
+        raise ValueError("TLS is configured, but the endpoints are http")
     return read
 
 
 class PythonLog:
-    """What the connection has to say, for the standard library's logging, as `kvorum`."""
+    """Forwards the transport's log to the standard library's logger `kvorum`."""
 
     def info(self, msg: str, **fields: object) -> None:
         log().info("%s %s", msg, fields)
@@ -109,7 +108,7 @@ class PythonLog:
 
 
 def log() -> logging.Logger:
-    """Where the client says what nobody asked for. Nothing is printed unless the program sets its logging up."""
+    """The client's logger. It prints nothing unless the program configures logging."""
     import logging
 
     found = logging.getLogger("kvorum")

@@ -1,6 +1,6 @@
-"""What the client library hands out: keys and events as they are stored, and the results of calls.
+"""The client's result types: keys, events, and the results of calls.
 
-None is a dataclass: those take four times as long to make, and their classes a tenth of the library's start.
+They are not dataclasses, which take four times as long to create and add a tenth to the import time.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ Text = str | bytes
 
 
 class KeyValue(NamedTuple):
-    """A key with its value, as it was at some revision."""
+    """A key and its value at some revision."""
 
     key: bytes
     value: bytes
     create_revision: int
-    """When it came into being; deleted and put again it gets a new one."""
+    """The revision of the key's latest creation."""
     mod_revision: int
-    """When it was last put."""
+    """The revision of its last put."""
     version: int
-    """How often it was put since it came into being."""
+    """The number of puts since its creation."""
     lease: int
-    """The lease that it ends with, or 0."""
+    """The ID of its lease, or 0."""
 
     @property
     def name(self) -> str:
@@ -47,13 +47,13 @@ class KeyValue(NamedTuple):
 
 
 class Event(NamedTuple):
-    """A change of one key."""
+    """A put or delete of one key."""
 
     kind: Literal["put", "delete"]
     item: KeyValue
-    """As it is now; of a deleted key only `key` and `mod_revision`, the revision of the deletion, say anything."""
+    """The new state. For a delete, only `key` and `mod_revision` are set."""
     previous: KeyValue | None
-    """As it was before, if the watch asked for that and history still has it."""
+    """The previous state, if the watch requested it and it is not compacted."""
 
     @property
     def key(self) -> bytes:
@@ -75,7 +75,7 @@ class Event(NamedTuple):
 
 
 class _Result:
-    """What is more than its fields, and so no tuple."""
+    """The base of results that cannot be tuples, since they define their own iteration or truth value."""
 
     __slots__ = ()
 
@@ -94,7 +94,7 @@ def _fields(result: object) -> dict[str, Any]:
 
 
 class Change(_Result):
-    """All that one revision changed, of what is watched."""
+    """A watch's events of one revision. Iterating yields them."""
 
     __slots__ = __match_args__ = ("revision", "events")
 
@@ -110,18 +110,18 @@ class Change(_Result):
 
 
 class Page(_Result):
-    """The keys that a read found."""
+    """The result of a range read."""
 
     __slots__ = __match_args__ = ("items", "count", "more", "revision")
 
     def __init__(self, items: tuple[KeyValue, ...], count: int, more: bool, revision: int) -> None:
         self.items: Final = items
         self.count: Final = count
-        """How many there are, also beyond the limit."""
+        """The number of keys in the range, regardless of the limit."""
         self.more: Final = more
-        """Whether there are more than these."""
+        """Whether the limit cut off more keys."""
         self.revision: Final = revision
-        """The revision of the store when it answered: `watch(after=page.revision)` tells of all that comes later."""
+        """The store's revision at the read. `watch(after=page.revision)` yields all later changes."""
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
@@ -134,16 +134,16 @@ class Page(_Result):
 
 
 class Written(NamedTuple):
-    """A put was done."""
+    """The result of a put."""
 
     revision: int
     """The key's `mod_revision` now."""
     previous: KeyValue | None
-    """What it replaced, if the call asked for that."""
+    """The previous state, if requested."""
 
 
 class Deleted(_Result):
-    """A delete was done."""
+    """The result of a delete. It is true if a key was deleted."""
 
     __slots__ = __match_args__ = ("count", "revision", "previous")
 
@@ -151,15 +151,14 @@ class Deleted(_Result):
         self.count: Final = count
         self.revision: Final = revision
         self.previous: Final = previous
-        """What was deleted, if the call asked for that."""
+        """The deleted keys, if requested."""
 
     def __bool__(self) -> bool:
         return self.count > 0
 
 
 class Done(_Result):
-    """A transaction was done: which half, and the results of its operations in order. It is true when the conditions
-    held."""
+    """The result of a transaction. It is true if the conditions held, and indexing gives each operation's result."""
 
     __slots__ = __match_args__ = ("succeeded", "revision", "results")
 
@@ -167,7 +166,7 @@ class Done(_Result):
         self.succeeded: Final = succeeded
         self.revision: Final = revision
         self.results: Final = results
-        """Of a Get its `KeyValue` or None, or a `Page` for a range; of the others `Written`, `Deleted` or `Done`."""
+        """For a Get, a `KeyValue` or None, or a `Page` for a range; otherwise `Written`, `Deleted` or `Done`."""
 
     def __bool__(self) -> bool:
         return self.succeeded
@@ -180,15 +179,15 @@ class Done(_Result):
 
 
 class LeaseInfo(NamedTuple):
-    """What is known of a lease."""
+    """The state of a lease."""
 
     id: int
     ttl: int
-    """Seconds that are left."""
+    """The remaining TTL in seconds."""
     granted_ttl: int
-    """Seconds that a renewal gives."""
+    """The granted TTL in seconds."""
     keys: tuple[bytes, ...]
-    """What ends with it, if the call asked for that."""
+    """The attached keys, if requested."""
 
 
 class Member(NamedTuple):
@@ -203,7 +202,7 @@ class Member(NamedTuple):
 
 
 class Status(NamedTuple):
-    """How one member is."""
+    """The status of one member."""
 
     endpoint: str
     member_id: int
@@ -226,7 +225,7 @@ class Status(NamedTuple):
 
 
 class Alarm(NamedTuple):
-    """Something at a member that an operator must mend."""
+    """A member's NOSPACE or CORRUPT alarm."""
 
     member_id: int
     kind: Literal["nospace", "corrupt"]
@@ -237,21 +236,21 @@ class StoreHash(NamedTuple):
 
     hash: int
     compact_revision: int
-    """The same only at members whose history begins at the same revision."""
+    """Hashes are comparable only if this is equal too."""
     hash_revision: int
 
 
 class Snapshot(NamedTuple):
-    """A copy of a member's database."""
+    """A saved snapshot file."""
 
     path: str
     size_bytes: int
     version: str
-    """The storage version, or nothing where the server does not say."""
+    """The storage version; empty if the server does not report it."""
 
 
 class Permission(NamedTuple):
-    """What a role may do with a range of keys: one key if `end` is empty, all from `key` on if it is a zero byte."""
+    """A role's access to a range: one key if `end` is empty, all keys from `key` on if it is a zero byte."""
 
     kind: Literal["read", "write", "readwrite"]
     key: bytes
@@ -259,14 +258,14 @@ class Permission(NamedTuple):
 
 
 def to_bytes(text: Text) -> bytes:
-    """As it travels. Raises TypeError for what is neither str nor bytes."""
+    """Encode `str` as UTF-8. Raises TypeError for anything but str and bytes."""
     if isinstance(text, bytes):
         return text
     if isinstance(text, str):
         return text.encode()
     if isinstance(text, bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values are str or bytes, not {type(text).__name__}")
+    raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
 
 
 _new: Final = tuple.__new__

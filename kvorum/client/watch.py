@@ -1,7 +1,6 @@
-"""Watches that outlive their streams: they go on at another member, without loss and without repeats.
+"""The client's watches, which resume at another member without losing or repeating an event.
 
-Each watch has a stream of its own on the client's connection. So a slow reader is held back by flow control alone, and
-holds up nobody else.
+Each watch has its own stream, so flow control holds back a slow reader without delaying other watches.
 """
 
 from __future__ import annotations
@@ -48,10 +47,10 @@ PAUSE_MAX_S: Final = 1.0
 """Before a stream is opened again: none the first time, then doubled, with jitter."""
 
 READY_CHANGES: Final = 1000
-"""So many are taken at once from what has come."""
+"""The most changes decoded in one batch."""
 
 LOGINS: Final = 2
-"""Refused tokens in a row before the refusal is the caller's."""
+"""Consecutive rejected tokens before the watch fails."""
 
 QUIET_S: Final = 5.0
 """A watch that has received nothing for this long requests progress. The response keeps load balancers from closing the
@@ -69,27 +68,27 @@ _CODES: Final = {name: code for code, name in CODE_NAMES.items()}
 
 
 class AsyncWatchReplies:
-    """The replies to one create request that have events, as if its stream never broke.
+    """A watch that yields raw responses, and resumes after a lost connection.
 
-    Raises Compacted when the history that it wants next is gone, RolledBack when the cluster returns at a lower
-    revision, and EtcdError when the server rejects the watch.
+    Raises Compacted if its next revision was compacted, RolledBack if the cluster returns at a lower revision, and
+    EtcdError if the server rejects it.
     """
 
     def __init__(
         self, core: StreamingCore, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0
     ) -> None:
-        """With `progress` replies without events come too: all up to their header's revision has been told. `seen` is
-        a revision that the caller knows the cluster to have reached."""
+        """`progress` includes progress notifications. `seen` is a revision that the cluster is known to have
+        reached."""
         self._core = core
         self._tells_progress = progress
         self._request = rpc.WatchCreateRequest()
         self._request.CopyFrom(request)
         self.tells_previous = request.prev_kv
-        """Whether events say what was there before."""
+        """Whether events include previous values."""
         self._request.progress_notify = True  # a quiet watch must know how far it is, or compaction overtakes it
         self.next_revision = request.start_revision
-        """Whoever takes events by `step` moves it on, and drops those before it: a lagging member of some releases
-        sends what was not asked for."""
+        """The next revision to deliver. A caller of `step` advances it and drops earlier events, which a lagging member
+        of some etcd releases sends."""
         self.seen = seen
         self._first_revision = request.start_revision
         self._reached = 0
@@ -107,25 +106,25 @@ class AsyncWatchReplies:
         self._refusals = 0
         self._token: str | None = None
         self._held: rpc.WatchResponse | None = None
-        """What has come of a reply in fragments."""
+        """The fragments of a response received so far."""
         self._singly = 0
-        """So many of the messages that have come say more than what has changed."""
+        """This many pending messages must be parsed one by one, since some hold more than events."""
         self._end: EtcdError | None = None
         """Why there will be no more replies."""
 
     @property
     def revision(self) -> int:
-        """All changes up to this one have been handed out."""
+        """All changes up to this revision were delivered."""
         return max(self.next_revision - 1, self._confirmed) if self._confirmed else self.next_revision - 1
 
     @property
     def has_more(self) -> bool:
-        """Whether another message has come already."""
+        """Whether another message has already arrived."""
         call = self._call
         return call is not None and bool(call.pending)
 
     async def open(self) -> None:
-        """Returns when the watch stands: no later change will be missed."""
+        """Wait until the watch is established: no later change will be missed."""
         try:
             async with self._core.within(self._core.timeout_s):
                 if not self.next_revision:
@@ -137,11 +136,10 @@ class AsyncWatchReplies:
         except TimeoutError as error:
             if isinstance(error, EtcdError):
                 raise
-            raise Unavailable("no member has begun the watch in time", Code.UNAVAILABLE) from None
+            raise Unavailable("timed out establishing the watch", Code.UNAVAILABLE) from None
 
     async def next(self) -> rpc.WatchResponse:
-        """The next reply with events, all of each revision. Raises Closed after `close`. It may be cancelled, and
-        called again, without loss."""
+        """The next response, with complete revisions. Raises Closed after `close`. Cancelling it loses nothing."""
         while True:
             reply = await self.step()
             if reply is None:
@@ -156,18 +154,17 @@ class AsyncWatchReplies:
             return reply
 
     async def within(self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
-        """What it gives in so many seconds, else raises Timeout."""
+        """Await it with a timeout. Raises Timeout."""
         try:
             async with self._core.within(timeout):
                 return await wanted()
         except TimeoutError as error:
             if isinstance(error, EtcdError):
                 raise
-            raise Timeout("nothing has come in time", Code.DEADLINE_EXCEEDED) from None
+            raise Timeout("timed out waiting for a watch response", Code.DEADLINE_EXCEEDED) from None
 
     async def step(self) -> rpc.WatchResponse | None:
-        """Take the next message; None if it is not for the caller. It may begin with what was told already: see
-        `next_revision`."""
+        """The next message, or None for an internal one. It may start with delivered events; see `next_revision`."""
         if self._end is not None:
             raise self._end
         if self._call is None:
@@ -207,8 +204,8 @@ class AsyncWatchReplies:
             raise self._fail(RolledBack.below(seen, to_text(self._request))) from None
 
     def step_now(self) -> rpc.WatchResponse | None:
-        """The same with what has come already, see `has_more`: plain replies all as one, which joined messages are to
-        protobuf. That takes a third of the time."""
+        """Like `step`, for messages that have already arrived. Plain responses are concatenated and parsed as one,
+        which takes a third of the time."""
         call = self._call
         if call is None:
             return None  # it has just been closed
@@ -242,7 +239,7 @@ class AsyncWatchReplies:
         return None if reply.fragment else reply
 
     async def request_progress(self) -> None:
-        """Have the server say how far it is; it answers only while nothing is left to tell."""
+        """Request a progress notification. The server sends it only if the watch has caught up."""
         call = self._call
         if call is not None:
             self._requested += 1
@@ -255,18 +252,18 @@ class AsyncWatchReplies:
         self._leave()
 
     def go_back(self, revision: int) -> None:
-        """What was told from this revision on has not reached the caller, and is to come again."""
+        """Deliver the events from this revision again."""
         self.next_revision = revision
         self._reached = self._confirmed = 0
         self._leave()
 
     def forget(self) -> object:
-        """Begin anew in a forked child. Gives what is the parent's, and must not be ended here."""
+        """Reset in a forked child. Returns the parent's objects, which must not be closed here."""
         call, self._call = self._call, None
         return call
 
     def _fail(self, error: EtcdError) -> EtcdError:
-        """It ends with this, now and whenever it is asked again."""
+        """Fail the watch permanently with this error."""
         self._end = self._end or error
         self._leave()
         return self._end
@@ -278,7 +275,7 @@ class AsyncWatchReplies:
             call.cancel()
 
     async def _reopen(self) -> None:
-        """Try until there is a stream on which the watch stands, or its end is known."""
+        """Retry until the watch is established or has failed permanently."""
         if not self.next_revision:
             await self.open()
         while self._call is None and self._end is None:
@@ -349,7 +346,7 @@ class AsyncWatchReplies:
         return reply
 
     def _on_end(self, error: RpcError) -> None:
-        """The stream has ended: raises what another would end with as well."""
+        """Raise the stream's error unless a new stream could succeed."""
         call = self._call
         self._leave()
         if self._end is not None:
@@ -402,19 +399,19 @@ def read_reason(reason: str) -> tuple[int, str]:
 
 
 class AsyncWatch:
-    """The changes of some keys, one revision at a time: `async for change in watch`.
+    """A watch that yields one revision at a time: `async for change in watch`.
 
-    In `async with` it stands from the first line of the block on; else from the first change that is asked for.
+    It is established on entering `async with`, or else at the first iteration.
     """
 
     def __init__(self, core: StreamingCore, request: rpc.WatchCreateRequest, *, seen: int = 0) -> None:
         self.replies = AsyncWatchReplies(core, request, seen=seen)
         self.ready: deque[Change] = deque()
-        """Changes that have come and were not asked for yet."""
+        """Changes that have arrived but were not yet delivered."""
 
     @property
     def revision(self) -> int:
-        """All changes up to this one have been handed out: another watch may go on with `after=watch.revision`."""
+        """All changes up to this revision were delivered. Another watch can resume with `after=watch.revision`."""
         return self.ready[0].revision - 1 if self.ready else self.replies.revision
 
     async def __aenter__(self) -> Self:
@@ -430,26 +427,26 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Change:
-        """Raises Compacted when history was compacted before it could be told: read anew, then watch after that."""
+        """Raises Compacted if undelivered history was compacted: list again, then watch after the list's revision."""
         if not self.ready and not await self.fill():
             raise StopAsyncIteration
         return self.ready.popleft()
 
     async def fill(self) -> bool:
-        """Wait until there is something in `ready`, and take what has come besides; False when the watch is closed."""
+        """Wait until `ready` has a change. Returns False if the watch is closed."""
         ready, replies = self.ready, self.replies
         try:
             while not ready or (replies.has_more and len(ready) < READY_CHANGES):
                 reply = replies.step_now() if replies.has_more else await replies.step()
                 if reply is not None:
                     replies.next_revision = changes_of(reply, replies.next_revision, ready, replies.tells_previous)
-        except EtcdError as end:  # it is raised again when all that came before it has been told
+        except EtcdError as end:  # raised again after the earlier changes are delivered
             if not ready and not isinstance(end, Closed):
                 raise
         return bool(ready)
 
     async def close(self) -> None:
-        """End it; who waits for a change gets the end of the loop."""
+        """Cancel the watch. A waiting iteration stops."""
         self.replies.close()
 
 

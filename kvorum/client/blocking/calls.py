@@ -53,8 +53,8 @@ class BlockingCalls:
     def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Timeout = ...
     ) -> KeyValue | None:
-        """A key as it is, or was at `revision`; None if it does not exist. `serializable`: from the member that is
-        asked, as new as that is, also while the cluster has no leader."""
+        """Read a key, now or at `revision`; None if it does not exist. Reads are linearizable, unless `serializable`
+        allows one member's possibly stale data, which needs no quorum."""
         return self._run(self._calls.get(key, revision=revision, serializable=serializable, timeout=timeout))
 
     def range(
@@ -71,7 +71,7 @@ class BlockingCalls:
         keys_only: bool = False,
         timeout: Timeout = ...,
     ) -> Page:
-        """All keys with a prefix, or from `start` on and before `end`, in one reply."""
+        """Read the keys with a prefix, or in [`start`, `end`), in one response."""
         return self._run(
             self._calls.range(
                 prefix=prefix,
@@ -110,8 +110,8 @@ class BlockingCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Written:
-        """Write a key. With `if_revision` only while that is its `mod_revision` (0: it does not exist), with `if_value`
-        only while it has that value; else raises Conflict."""
+        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` requires that
+        `mod_revision` (0: the key does not exist) and `if_value` that value; otherwise it raises Conflict."""
         return self._run(
             self._calls.put(
                 key, value, lease=lease, previous=previous, if_revision=if_revision, if_value=if_value, timeout=timeout
@@ -130,7 +130,7 @@ class BlockingCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Deleted:
-        """Delete a key, or a range. The guards are those of `put`, and go with a single key."""
+        """Delete a key or a range. `if_revision` and `if_value` work as in `put`, for a single key."""
         return self._run(
             self._calls.delete(
                 key,
@@ -152,59 +152,59 @@ class BlockingCalls:
         *,
         timeout: Timeout = ...,
     ) -> Done:
-        """If all conditions hold do `then`, else `other`, at one revision."""
+        """Atomically execute `then` if all conditions hold, otherwise `other`."""
         return self._run(self._calls.txn(when, then, other, timeout=timeout))
 
     def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = ...) -> None:
-        """Forget the history before a revision. `physical`: return when the database is done with it."""
+        """Discard the history before a revision. `physical` waits until it is deleted from the database."""
         return self._run(self._calls.compact(revision, physical=physical, timeout=timeout))
 
     def grant_lease(self, ttl: int, *, id: int = 0, timeout: Timeout = ...) -> int:
-        """Make a lease of `ttl` seconds and give its number. Nobody renews it: see `lease` for one that is."""
+        """Grant a lease of `ttl` seconds and return its ID. Unlike `lease`, this does not keep it alive."""
         return self._run(self._calls.grant_lease(ttl, id=id, timeout=timeout))
 
     def revoke_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> None:
-        """End a lease and delete its keys. Raises LeaseNotFound if it is gone."""
+        """Revoke a lease, which deletes its keys. Raises LeaseNotFound."""
         return self._run(self._calls.revoke_lease(lease, timeout=timeout))
 
     def renew_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> int:
-        """Renew a lease once; gives the seconds it has now. Raises LeaseNotFound."""
+        """Renew a lease once, and return its TTL in seconds. Raises LeaseNotFound."""
         return self._run(self._calls.renew_lease(lease, timeout=timeout))
 
     def keep_alive_once(self, lease: LeaseId, *, timeout: Timeout = ...) -> rpc.LeaseKeepAliveResponse:
-        """Renew a lease once; the API's reply, whose TTL is 0 when the lease is gone."""
+        """Renew a lease once, and return the raw response. Its TTL is 0 if the lease does not exist."""
         return self._run(self._calls.keep_alive_once(lease, timeout=timeout))
 
     def lease_info(self, lease: LeaseId, *, keys: bool = False, timeout: Timeout = ...) -> LeaseInfo:
-        """How long a lease has, and on wish its keys. Raises LeaseNotFound."""
+        """A lease's remaining TTL, and optionally its keys. Raises LeaseNotFound."""
         return self._run(self._calls.lease_info(lease, keys=keys, timeout=timeout))
 
     def leases(self, *, timeout: Timeout = ...) -> tuple[int, ...]:
-        """The numbers of all leases."""
+        """The IDs of all leases."""
         return self._run(self._calls.leases(timeout=timeout))
 
     def members(self, *, serializable: bool = False, timeout: Timeout = ...) -> tuple[Member, ...]:
-        """The members of the cluster. `serializable`: as the member that is asked knows them."""
+        """The members of the cluster. `serializable` reads one member's local list, without a quorum."""
         return self._run(self._calls.members(serializable=serializable, timeout=timeout))
 
     def add_member(self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: Timeout = ...) -> Member:
-        """Make room for a member, which is started afterwards. A learner has no vote until it is promoted."""
+        """Add a member; start it afterwards. A learner does not vote until it is promoted."""
         return self._run(self._calls.add_member(peer_urls, learner=learner, timeout=timeout))
 
     def remove_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Take a member out for good."""
+        """Remove a member permanently."""
         return self._run(self._calls.remove_member(id, timeout=timeout))
 
     def update_member(self, id: int, peer_urls: str | Sequence[str], *, timeout: Timeout = ...) -> None:
-        """Give a member other peer URLs."""
+        """Change a member's peer URLs."""
         return self._run(self._calls.update_member(id, peer_urls, timeout=timeout))
 
     def promote_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Give a learner a vote, once it has caught up."""
+        """Promote a learner that has caught up to a voter."""
         return self._run(self._calls.promote_member(id, timeout=timeout))
 
     def status(self, endpoint: str | None = None, *, timeout: Timeout = ...) -> Status:
-        """How one member is: that at `endpoint`, or the one in use."""
+        """The status of the member at `endpoint`, or of the current one."""
         return self._run(self._calls.status(endpoint, timeout=timeout))
 
     def hash_keys(self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = ...) -> StoreHash:
@@ -212,38 +212,38 @@ class BlockingCalls:
         return self._run(self._calls.hash_keys(endpoint, revision=revision, timeout=timeout))
 
     def defragment(self, endpoint: str | None = None, *, timeout: Timeout = None) -> None:
-        """Have a member give free space of its database back. It may take long, so there is no deadline by itself."""
+        """Defragment a member's database to free disk space. By default there is no timeout."""
         return self._run(self._calls.defragment(endpoint, timeout=timeout))
 
     def snapshot(
         self, path: str | os.PathLike[str], endpoint: str | None = None, *, timeout: Timeout = None
     ) -> Snapshot:
-        """Copy a member's database into a file, which `etcdutl` and `kvorumutl` restore. The file appears when it is
-        whole and its hash is right."""
+        """Save a snapshot, which `etcdutl` and `kvorumutl` can restore. The file appears once its checksum is
+        verified."""
         return self._run_in_loop(self._calls.snapshot(path, endpoint, timeout=timeout))
 
     def alarms(self, *, timeout: Timeout = ...) -> tuple[Alarm, ...]:
-        """What is wrong with members."""
+        """The active alarms."""
         return self._run(self._calls.alarms(timeout=timeout))
 
     def disarm(self, *, timeout: Timeout = ...) -> tuple[Alarm, ...]:
-        """End all alarms, once their reasons are gone; gives those that it ended."""
+        """Disarm all alarms and return them. Remove their causes first."""
         return self._run(self._calls.disarm(timeout=timeout))
 
     def move_leader(self, to: int, *, timeout: Timeout = ...) -> None:
-        """Have the leader give its office to a member, by id. Raises NotLeader if no endpoint leads to the leader."""
+        """Transfer leadership to the member with this ID. Raises NotLeader if no endpoint is the leader."""
         return self._run(self._calls.move_leader(to, timeout=timeout))
 
     def enable_auth(self, *, timeout: Timeout = ...) -> None:
-        """From now on everybody must log in. There must be a user `root` with the role `root`."""
+        """Enable authentication. This requires a user `root` with the role `root`."""
         return self._run(self._calls.enable_auth(timeout=timeout))
 
     def disable_auth(self, *, timeout: Timeout = ...) -> None:
-        """From now on everybody may do everything."""
+        """Disable authentication: every client gets full access."""
         return self._run(self._calls.disable_auth(timeout=timeout))
 
     def auth_enabled(self, *, timeout: Timeout = ...) -> bool:
-        """Whether everybody must log in."""
+        """Whether authentication is enabled."""
         return self._run(self._calls.auth_enabled(timeout=timeout))
 
     def users(self, *, timeout: Timeout = ...) -> tuple[str, ...]:
@@ -251,7 +251,7 @@ class BlockingCalls:
         return self._run(self._calls.users(timeout=timeout))
 
     def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = ...) -> None:
-        """Add a user; without a password it logs in by a certificate with its name."""
+        """Add a user. Without a password, the user authenticates by a client certificate's common name."""
         return self._run(self._calls.add_user(name, password, timeout=timeout))
 
     def delete_user(self, name: str, *, timeout: Timeout = ...) -> None:
@@ -259,7 +259,7 @@ class BlockingCalls:
         return self._run(self._calls.delete_user(name, timeout=timeout))
 
     def change_password(self, name: str, password: str, *, timeout: Timeout = ...) -> None:
-        """Give a user another password."""
+        """Change a user's password."""
         return self._run(self._calls.change_password(name, password, timeout=timeout))
 
     def roles_of(self, user: str, *, timeout: Timeout = ...) -> tuple[str, ...]:
@@ -267,11 +267,11 @@ class BlockingCalls:
         return self._run(self._calls.roles_of(user, timeout=timeout))
 
     def grant_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
-        """Give a user a role."""
+        """Grant a role to a user."""
         return self._run(self._calls.grant_role(user, role, timeout=timeout))
 
     def revoke_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
-        """Take a role from a user."""
+        """Revoke a role from a user."""
         return self._run(self._calls.revoke_role(user, role, timeout=timeout))
 
     def roles(self, *, timeout: Timeout = ...) -> tuple[str, ...]:
@@ -279,15 +279,15 @@ class BlockingCalls:
         return self._run(self._calls.roles(timeout=timeout))
 
     def add_role(self, name: str, *, timeout: Timeout = ...) -> None:
-        """Add a role, which may do nothing yet."""
+        """Add a role without permissions."""
         return self._run(self._calls.add_role(name, timeout=timeout))
 
     def delete_role(self, name: str, *, timeout: Timeout = ...) -> None:
-        """Delete a role, and take it from all users."""
+        """Delete a role, and revoke it from all users."""
         return self._run(self._calls.delete_role(name, timeout=timeout))
 
     def permissions(self, role: str, *, timeout: Timeout = ...) -> tuple[Permission, ...]:
-        """What a role may do."""
+        """The permissions of a role."""
         return self._run(self._calls.permissions(role, timeout=timeout))
 
     def allow(
@@ -301,7 +301,7 @@ class BlockingCalls:
         end: Text | None = None,
         timeout: Timeout = ...,
     ) -> None:
-        """Let a role read or write a key or a range."""
+        """Grant a role permission to read or write a key or a range."""
         return self._run(self._calls.allow(role, access, key, prefix=prefix, start=start, end=end, timeout=timeout))
 
     def forbid(
@@ -314,5 +314,5 @@ class BlockingCalls:
         end: Text | None = None,
         timeout: Timeout = ...,
     ) -> None:
-        """Take back what `allow` has given for exactly this key or range."""
+        """Revoke the permission that `allow` granted for exactly this key or range."""
         return self._run(self._calls.forbid(role, key, prefix=prefix, start=start, end=end, timeout=timeout))

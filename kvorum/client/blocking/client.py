@@ -1,7 +1,7 @@
-"""The client for callers that block.
+"""`Client`, the blocking client.
 
-Single calls take a short cut (see `shortcut`); all else is the asyncio client in a thread of its own. What a program
-does not use is not loaded.
+Unary calls take the fast path (`fast_path.py`). Everything else runs on the asyncio client in a background thread.
+Features are imported on first use.
 """
 
 from __future__ import annotations
@@ -50,14 +50,13 @@ P = ParamSpec("P")
 
 
 class Client(BlockingCalls):
-    """A client of a cluster, for any number of threads.
+    """A blocking, thread-safe client.
 
         with Client(["http://a:2379", "http://b:2379"]) as db:
             db.put("cfg/mode", "fast")
 
-    It connects when the first call needs it. A call that meets a lost member goes on at another; a write does so only
-    if it surely was not applied, and else raises an error whose `maybe_applied` is true. After a fork the child
-    connects anew.
+    It connects at the first call, and fails over when a member is lost. A write is retried only if it was certainly not
+    applied; otherwise it raises an error whose `maybe_applied` is true. A forked child reconnects.
     """
 
     def __init__(
@@ -72,9 +71,10 @@ class Client(BlockingCalls):
         limits: ClientLimits | None = None,
         auto_sync: float | None = None,
     ) -> None:
-        """`endpoints`: `host:port` or URLs, in a list or with commas. `timeout`: seconds for each call that does not
-        say its own; None: any time. `limits`: of its connections, see `kvorum.wire.limits`. Raises ValueError for what
-        does not fit together, OSError for a file of `tls` that cannot be used."""
+        """`endpoints`: `host:port` or URLs, as a list or comma-separated. `token`: an authentication token, instead of
+        `user` and `password`. `timeout`: the default for each call in seconds; None waits forever. `limits`: message
+        sizes and keep-alive. `auto_sync`: replace the endpoints with the members' client URLs at this interval in
+        seconds. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
         self._settings = Settings(
             endpoints,
             tls=tls,
@@ -108,12 +108,11 @@ class Client(BlockingCalls):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where it may connect."""
+        """The endpoints that the client may connect to."""
         return self._core.endpoints
 
     def close(self) -> None:
-        """End all calls, watches and connections. Leases that are kept alive are left to expire. Closing again does
-        nothing."""
+        """Close all calls, watches and connections. Leases are no longer renewed, and expire. Idempotent."""
         if self._owns_runner:
             lines = self.__dict__.get("_lines")
             if lines is not None:
@@ -139,7 +138,7 @@ class Client(BlockingCalls):
         keys_only: bool = False,
         timeout: Timeout = ...,
     ) -> Iterator[KeyValue]:
-        """All keys of a range, however many: read in pages, all at one revision. `timeout` is that of a page."""
+        """Iterate over a range of any size, paginated at one revision. `timeout` applies to each page."""
         from kvorum.client.calls.kv import pages
         from kvorum.client.requests import span
 
@@ -160,8 +159,7 @@ class Client(BlockingCalls):
         puts: bool = True,
         deletes: bool = True,
     ) -> Watch:
-        """The changes of a key or a range: those after revision `after`, or from now on. `previous`: with what was
-        there before."""
+        """Watch a key or a range, after revision `after` or from now on. `previous` includes the previous values."""
         from kvorum.client.blocking.watch import Watch
         from kvorum.client.requests import span, watch_request
         from kvorum.client.watch import AsyncWatch
@@ -176,7 +174,7 @@ class Client(BlockingCalls):
         return Watch(line, inner)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, id: int = 0) -> Lease:
-        """A lease that is renewed in the background: `with db.lease(10) as lease`. With `id` one that exists."""
+        """A lease that is kept alive in the background: `with db.lease(10) as lease`. `id` adopts an existing one."""
         from kvorum.client.blocking.leases import Lease
 
         return Lease(self._runner, self._inner, ttl, id)
@@ -184,101 +182,100 @@ class Client(BlockingCalls):
     # Locks and elections.
 
     def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
-        """A lock: `with db.lock("deploy") as lock`. It waits for as long as it takes, or `wait` seconds. A holder that
-        dies loses it after `ttl` seconds."""
+        """A distributed lock: `with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
+        crashes loses the lock after `ttl` seconds."""
         from kvorum.client.blocking.locks import Lock
 
         return Lock(self._runner, self._inner.lock(name, ttl=ttl, wait=wait))
 
     def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
-        """Held by any number at a time, but not while somebody has the `write_lock` of the name."""
+        """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.blocking.locks import Lock
 
         return Lock(self._runner, self._inner.read_lock(name, ttl=ttl, wait=wait))
 
     def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Lock:
-        """Held by one alone, while nobody has a `read_lock` of the name."""
+        """The exclusive side of a read-write lock."""
         from kvorum.client.blocking.locks import Lock
 
         return Lock(self._runner, self._inner.write_lock(name, ttl=ttl, wait=wait))
 
     def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Term:
-        """Stand for election: `with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
+        """Leader election: `with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
         from kvorum.client.blocking.locks import Term
 
         return Term(self._runner, self._inner.campaign(name, value, ttl=ttl, wait=wait))
 
     def leader(self, name: Text, *, timeout: Timeout = ...) -> KeyValue | None:
-        """Who leads now: the value is what was announced."""
+        """The key and announced value of an election's leader, or None."""
         return self._runner.run(self._inner.leader(name, timeout=timeout))
 
     def leaders(self, name: Text) -> Iterator[KeyValue]:
-        """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
-        quickly may be left out."""
+        """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
         return self._each(self._inner.leaders(name))
 
     # Other recipes.
 
     def live(self, prefix: Text = b"") -> Live:
-        """All keys with a prefix as a dictionary that keeps itself up to date: `with db.live("cfg/") as cfg`."""
+        """A prefix as a mapping that a watch keeps current: `with db.live("cfg/") as cfg`."""
         from kvorum.client.blocking.recipes import Live
 
         return Live(self._runner, self._inner.live(prefix))
 
     def barrier(self, name: Text) -> Barrier:
-        """Where all wait while somebody holds it."""
+        """A barrier, which blocks waiters while it is held."""
         from kvorum.client.blocking.recipes import Barrier
 
         return Barrier(self._runner, self._inner.barrier(name))
 
     def double_barrier(self, name: Text, count: int, *, ttl: int = DEFAULT_TTL_S) -> DoubleBarrier:
-        """Where `count` processes begin together, and end together."""
+        """A barrier that `count` processes enter together and leave together."""
         from kvorum.client.blocking.recipes import DoubleBarrier
 
         return DoubleBarrier(self._runner, self._inner.double_barrier(name, count, ttl=ttl))
 
     def queue(self, name: Text) -> Queue:
-        """First in, first out."""
+        """A FIFO queue."""
         from kvorum.client.blocking.recipes import Queue
 
         return Queue(self._runner, self._inner.queue(name))
 
     def priority_queue(self, name: Text) -> PriorityQueue:
-        """The lowest number first."""
+        """A priority queue: the lowest number comes first."""
         from kvorum.client.blocking.recipes import PriorityQueue
 
         return PriorityQueue(self._runner, self._inner.priority_queue(name))
 
     def atomic(self, function: Callable[Concatenate[Attempt, P], T], *, level: Level = "snapshot") -> Callable[P, T]:
-        """Make a function a transaction: what it reads and writes through its first argument is done all or not at all,
-        and it runs again when others were faster. It must have no other effects."""
+        """Make a function a transaction (STM). Its reads and writes through its first argument commit atomically. It is
+        retried after a conflict, so it must have no other side effects."""
         from kvorum.client.blocking.recipes import atomic
 
         return atomic(self._runner, self._inner._core, function, level)
 
     def namespace(self, prefix: Text) -> Client:
-        """The keys with a prefix as if they were all. It shares this client's connections."""
+        """A client that sees only the keys under a prefix, without the prefix. It shares this client's connections."""
         return self._seen_through(self._inner.namespace(prefix))
 
     def ordered(self) -> Client:
-        """The same keys, read so that no answer is older than one before: for serializable reads, which may reach a
-        member that lags. It shares this client's connections."""
+        """A client whose serializable reads never return an older revision than before, even from a member that lags.
+        It shares this client's connections."""
         return self._seen_through(self._inner.ordered())
 
     def leasing(self, prefix: Text) -> Client:
-        """The same keys, of which those that it reads are kept in memory while nobody else writes them. All who write
-        them must do so by a client or a proxy with leasing, and the same prefix for its own keys. Close it to give up
-        what it has. Raises TypeError for a client that is such a view itself."""
+        """A client that caches the keys it reads until another client writes them. All writers must use a leasing
+        client or proxy with the same `prefix`, which holds the protocol's own keys. Close it to release its keys.
+        Raises TypeError on a namespaced, ordered or leasing client."""
         return self._seen_through(self._inner.leasing(prefix))
 
     def service(self, name: Text) -> Service:
-        """Where the instances of a service listen, as gRPC programs in Go keep it."""
+        """The registry of a service's instances, compatible with the Go client's naming package."""
         from kvorum.client.blocking.recipes import Service
 
         return Service(self._runner, self._inner.service(name))
 
     def mirror(self, prefix: Text = b"", *, revision: int = 0) -> Mirror:
-        """Everything under a prefix, then all that changes there."""
+        """A source for copying a prefix: first all keys, then all changes."""
         from kvorum.client.blocking.recipes import Mirror
 
         return Mirror(self._runner, self._inner.mirror(prefix, revision=revision))
@@ -293,25 +290,24 @@ class Client(BlockingCalls):
         return client
 
     def log_in(self, *, timeout: Timeout = ...) -> None:
-        """Log in now, and not with the first call: a wrong password shows at once. Without a user nothing happens."""
+        """Authenticate now instead of at the first call, to detect a wrong password. Does nothing without a user."""
         self._run(self._core.log_in(self._core.limit(timeout)))
 
-    # The API's own messages.
+    # Raw protobuf calls.
 
     def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
-        """The reply to any unary request: `db.call(api.RANGE, RangeRequest(key=b"a"))`. With `endpoint` only that
-        member is asked."""
+        """Send any unary request: `db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
         return self._run(self._core.ask(method, request, endpoint=endpoint, timeout=timeout))
 
     def replies(
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> Iterator[R]:
-        """The replies to a request that has many, such as `api.SNAPSHOT`."""
+        """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""
         return self._each(self._inner.replies(method, request, endpoint=endpoint, timeout=timeout))
 
     def watch_replies(self, request: rpc.WatchCreateRequest, *, progress: bool = False, seen: int = 0) -> WatchReplies:
-        """The API's replies to a watch, resumed as `watch` is. `progress`: also those without events. `seen`: a
-        revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
+        """A watch that yields raw responses, and resumes as `watch` does. `progress` includes progress notifications.
+        `seen` is a revision that the cluster has reached; the watch raises RolledBack if the cluster is below it."""
         from kvorum.client.blocking.watch import WatchReplies
         from kvorum.client.watch import AsyncWatchReplies
 
@@ -324,11 +320,11 @@ class Client(BlockingCalls):
         line.serve(inner)
         return WatchReplies(line, inner)
 
-    # Within.
+    # Internals.
 
     @cached_property
     def _lines(self) -> WatchConnections | None:
-        """Connections for watches; None where those go through a view."""
+        """Dedicated connections for watches; None with a layer or auto-sync, which need the event loop."""
         from kvorum.client.blocking.watch_connection import WatchConnections
 
         core = self._core
@@ -339,13 +335,13 @@ class Client(BlockingCalls):
         return lines
 
     def _watch_line(self) -> BlockingStreams | None:
-        """A connection for one watch alone; None: it shares that of the event loop."""
+        """A dedicated connection for one watch; None if it shares the event loop's."""
         lines = self._lines
         return lines.begin() if lines is not None and not self._runner.closed else None
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        # While another thread has the short cut, all of the call is made in the loop: what many calls share runs there
-        # several times as fast as in threads that have just been woken.
+        # While another thread uses the fast path, the whole call runs in the loop: shared code is several times faster
+        # there than in threads that have just woken up.
         if isinstance(self._core, FastPathCore) and not self._runner.closed and not self._direct.is_busy:
             try:
                 coroutine.send(None)
@@ -361,7 +357,7 @@ class Client(BlockingCalls):
         await self._inner.close()
 
     def _forget(self) -> object:
-        """This is a forked child: what there was is the parent's."""
+        """Reset in a forked child; see `AsyncClient.forget`."""
         self._direct.forget()
         inner, lines = self.__dict__.get("_inner"), self.__dict__.get("_lines")
         return (inner.forget() if inner is not None else None, lines.forget() if lines is not None else None)

@@ -1,7 +1,6 @@
-"""Calls of a thread that waits for each answer, on a blocking socket of its own: no event loop, no other thread.
+"""The blocking client's fast-path connection: gRPC on a blocking socket, without an event loop or another thread.
 
-That takes a third of the time. It is a short cut, not another client: whatever goes wrong, and whoever comes while the
-socket is in use, goes the usual way.
+A call takes a third of the time. After an error, or while the socket is in use, calls fall back to the event loop.
 """
 
 from __future__ import annotations
@@ -31,21 +30,21 @@ if TYPE_CHECKING:
 RECEIVE_BYTES: Final = 64 * 1024
 """From 128 KiB on the allocator maps fresh pages for each read, which costs twice what the rest of a call does."""
 IDLE_S: Final = 30.0
-"""A socket that was not used for so long may have been forgotten by whatever is on the way: a new one is made."""
+"""A socket that was idle this long is replaced, since a NAT or load balancer may have dropped it."""
 
 SILENCE_S: Final = 1.0
-"""Without an answer for so long, and with another endpoint: a read is asked again the usual way, and a write waits on
-only if the server is there at all."""
+"""With several endpoints and no response for this long, a read is retried in the event loop, and a write keeps waiting
+only if the server still accepts connections."""
 
 NO_TIME_S: Final = 0.001
-"""For what has come already. TLS may find that it is not all there."""
+"""The timeout for reading data that has already arrived. A TLS record may be incomplete."""
 
 PAUSE_S: Final = 1.0
-"""After a failure the usual way is taken for so long."""
+"""After a failure, calls use the event loop for this long."""
 
 
 class CallResult(NamedTuple):
-    """How a call ended."""
+    """The status and response of a call."""
 
     code: int
     text: str
@@ -54,7 +53,7 @@ class CallResult(NamedTuple):
 
 
 class ServerUnresponsive(ConnectionError):
-    """The connection stands, but its server says nothing."""
+    """The connection is open, but the server does not respond."""
 
 
 class _Waited(UnaryClientCall):
@@ -89,9 +88,9 @@ class BlockingConnection:
         self._limits = limits
         self.used_at = time.monotonic()
         self._waits_ms = 0
-        """How long the socket waits for the server; 0: for ever."""
+        """The socket's timeout; 0 is none."""
         self.refused = False
-        """Whether the server surely did not act on the last call."""
+        """Whether the server certainly did not process the last call."""
         self._socket = _connected(endpoint.address, timeout_s)
         try:
             if tls is not None:
@@ -122,25 +121,25 @@ class BlockingConnection:
 
     @property
     def has_more(self) -> bool:
-        """Whether something has come that was not read yet."""
+        """Whether unread data has arrived."""
         return bool(self._is_readable()) or (self._tls is not None and self._socket.pending() > 0)  # type: ignore[attr-defined]
 
     @property
     def usable(self) -> bool:
-        """Whether a call can begin: reads what has come since the last, perhaps the connection's end."""
+        """Whether a call can start. Reads what has arrived since the last call, which may close the connection."""
         if time.monotonic() - self.used_at > IDLE_S:
             return False
         try:
             while self._is_readable():
                 self.wait_for(NO_TIME_S)
                 self.take(self.read())
-        except OSError:  # also TLS that wants more than has come
+        except OSError:  # includes an incomplete TLS record
             return False
         return self.connection.can_start
 
     def ask(self, call: UnaryClientCall, silence_s: float | None, *, repeatable: bool) -> None:
-        """Send a call and return when it has ended. Raises OSError when the connection is lost, or nothing has come in
-        time: for `silence_s`, if the call is repeatable or the server does not even take a connection."""
+        """Send a call and wait for its end. Raises OSError for a lost connection or a timeout. `silence_s` is the
+        timeout if the call is idempotent or the server does not accept a new connection."""
         connection = self.connection
         self.refused = False
         connection.start(call, time.monotonic())
@@ -157,12 +156,12 @@ class BlockingConnection:
                 if not is_silence:
                     raise
                 if repeatable or not self._answers():
-                    raise ServerUnresponsive("the server has fallen silent") from None
+                    raise ServerUnresponsive("the server is unresponsive") from None
                 silence_s = 2 * silence_s if silence_s is not None else None
         self.used_at = time.monotonic()
 
     def _answers(self) -> bool:
-        """Whether the server speaks to others: a process that stands still does not."""
+        """Whether the server accepts a new HTTP/2 connection, which a hung process does not."""
         try:
             BlockingConnection(self.endpoint, self._tls, self._server_name, self._limits, SILENCE_S).close()
         except OSError:
@@ -175,14 +174,14 @@ class BlockingConnection:
     def interrupt(self) -> None:
         """End a wait for the server, from another thread."""
         with suppress(OSError):  # it is closed already
-            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not TLS's own, which takes the session away
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # not SSLSocket's method, which drops the session
 
     def _unprocessed(self, _call: object) -> bool:
         self.refused = True
         return False
 
     def wait_for(self, seconds: float | None) -> None:
-        """How long the socket may wait from now on, rounded up: so it is nearly always told only once."""
+        """Set the socket's timeout, rounded up so that it rarely changes."""
         waits_ms = 0 if seconds is None else int(seconds * 100 + 1) * 10
         if waits_ms == self._waits_ms:
             return
@@ -191,7 +190,7 @@ class BlockingConnection:
         self._socket.settimeout(waits_ms / 1000 or None)
 
     def flush(self) -> None:
-        """Send what there is."""
+        """Send the pending output."""
         connection = self.connection
         data = connection.take()
         while data:
@@ -202,29 +201,29 @@ class BlockingConnection:
             try:
                 if sent < len(data):
                     self._socket.sendall(data[sent:])
-            except TimeoutError:  # half a frame has gone: nothing can follow it
-                raise ConnectionError("the server takes nothing") from None
+            except TimeoutError:  # a partial frame was sent, so the connection is unusable
+                raise ConnectionError("timed out writing to the server") from None
             if not connection.unfinished:
                 break
             connection.next_turn()
             data = connection.take()
 
     def read(self) -> bytes:
-        """Wait for something to come. Raises TimeoutError when nothing has."""
+        """Wait for data. Raises TimeoutError."""
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionResetError("connection closed by the server")
         return data
 
     def take(self, data: bytes) -> None:
-        """What has come goes to the calls that it is for."""
+        """Dispatch received data to its calls."""
         self.connection.receive(data, time.monotonic())
         if self.connection.closed:
-            raise ConnectionAbortedError("the server does not speak HTTP/2 as it should")
+            raise ConnectionAbortedError("the server violated the HTTP/2 protocol")
 
 
 class ConnectionPool:
-    """The short cut of one client."""
+    """One client's fast-path connections: one to the current endpoint, and one per endpoint that a call named."""
 
     def __init__(
         self,
@@ -247,10 +246,10 @@ class ConnectionPool:
         self._replacement: Sequence[Endpoint] = ()
         self._named: dict[Endpoint, ConnectionPool] = {}
         self.on_silent: Callable[[str], object] = _untold_silence
-        """Called with the address of a member that has fallen silent."""
+        """Called with the address of an unresponsive member."""
 
     def to(self, endpoint: Endpoint) -> ConnectionPool | None:
-        """The short cut to one endpoint alone; None where there is none."""
+        """The fast path to one endpoint, if there can be one."""
         if endpoint.secure and self._tls is None:
             return None
         named = self._named.get(endpoint)
@@ -261,7 +260,7 @@ class ConnectionPool:
 
     @property
     def is_busy(self) -> bool:
-        """Whether another thread has a call under way."""
+        """Whether another thread has a call in flight."""
         return self._lock.locked()
 
     @property
@@ -271,18 +270,18 @@ class ConnectionPool:
 
     @property
     def endpoints(self) -> list[Endpoint]:
-        """All of them, that in use first."""
+        """All endpoints, the current one first."""
         return list(self._endpoints)
 
     def ask(
         self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, repeatable: bool
     ) -> CallResult | None:
-        """How the call ended, or None: it was surely not done, or may be done again, and goes the usual way."""
+        """The call's result, or None if it can safely be retried in the event loop."""
         if not self._lock.acquire(blocking=False):
             return None
         try:
             return self._ask(path, message, fields, timeout_s, repeatable)
-        except BaseException:  # an interrupted thread leaves a connection that nobody understands
+        except BaseException:  # an interrupt leaves the connection in an unknown state
             self._drop()
             raise
         finally:
@@ -293,7 +292,7 @@ class ConnectionPool:
         self._replacement = endpoints
 
     def avoid(self, address: str) -> None:
-        """An endpoint has answered that it does not serve: the next in turn."""
+        """Switch to the next endpoint, because this one has reported that it cannot serve."""
         if self._lock.acquire(blocking=False):
             try:
                 if self.current.address == address:
@@ -302,7 +301,7 @@ class ConnectionPool:
                 self._lock.release()
 
     def close(self) -> None:
-        """Close the connection, also under a call of another thread. Another call would make a new one."""
+        """Close the connection, even during another thread's call. A later call would reconnect."""
         for named in list(self._named.values()):
             named.close()
         line = self._line
@@ -312,7 +311,7 @@ class ConnectionPool:
             self._drop()
 
     def forget(self) -> None:
-        """Begin anew in a forked child."""
+        """Reset in a forked child."""
         for named in self._named.values():
             named.forget()
         self._lock = threading.Lock()
@@ -366,7 +365,7 @@ class ConnectionPool:
         self._endpoints = [endpoint for endpoint in self._endpoints if endpoint in endpoints] + added
 
     def _fail(self) -> None:
-        """The endpoint is of no use now: the next in turn, and not at once."""
+        """Switch to the next endpoint, after a pause."""
         self._drop()
         self._endpoints.append(self._endpoints.pop(0))
         self._not_before = time.monotonic() + PAUSE_S
@@ -389,7 +388,7 @@ def _connected(address: str, timeout_s: float | None) -> socket.socket:
         return local
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
-    # As text it would be encoded by IDNA, which is a module of its own, and takes exception to names with empty parts.
+    # A str would be IDNA-encoded, which imports a module and rejects names with empty labels.
     name: str | bytes = host.encode() if host.isascii() else host
     made = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -402,12 +401,12 @@ def _no_wake(_connection: object) -> None:
 
 
 def _untold_silence(_address: str) -> None:
-    """Nobody else is there."""
+    """The default: no listener."""
 
 
 def _untold(_code: int, _text: str, _message: bytes) -> None:
-    """Who waits for a call looks at it."""
+    """The waiter reads the result from the call."""
 
 
 def _nothing() -> None:
-    """Nobody waits for a connection."""
+    """The constructor polls for readiness instead."""

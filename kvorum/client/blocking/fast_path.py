@@ -1,9 +1,7 @@
-"""What a blocking client's single calls are made with: see `ConnectionPool`, and how they leave it.
+"""The blocking client's fast path: runs unary calls in the caller's thread, and falls back to the event loop.
 
-They are coroutines like all others. In the caller's thread they run as far as the short cut leads, which is mostly to
-their end; else the rest of them runs in the client's event loop.
-
-Who makes one call and ends, as command-line tools do, pays most for what is loaded: here it is the least that will do.
+A call is an ordinary coroutine. It usually completes on a blocking socket; otherwise its remainder runs in the loop.
+This module imports as little as possible, because imports dominate the time of a command-line tool.
 """
 
 from __future__ import annotations
@@ -38,11 +36,11 @@ class Loop(Protocol):
 
     @property
     def here(self) -> bool:
-        """Whether this is its thread."""
+        """Whether the caller runs in the loop's thread."""
 
 
 class FastPathCore:
-    """Asks by the short cut, or in the event loop through the core that `whole` gives."""
+    """Sends calls on the fast path, or in the event loop through the core that `whole` returns."""
 
     def __init__(self, settings: Settings, loop: Loop, whole: Callable[[], UnaryCore]) -> None:
         self._settings = settings
@@ -102,7 +100,7 @@ class FastPathCore:
         return self._whole().replies(method, request, endpoint=endpoint, timeout=timeout)
 
     def _log_in_directly(self, timeout_s: float | None) -> bool:
-        """Have a token, if one is needed. False when the usual way is to be taken."""
+        """Get a token if one is needed. Returns False to fall back to the event loop."""
         identity = self._settings.identity
         if not identity.must_log_in:
             return True
@@ -128,7 +126,7 @@ class FastPathCore:
     def _ask_directly(
         self, method: Method[Q, R], request: Q, endpoint: str | None, timeout_s: float | None
     ) -> R | None:
-        """None when the usual way is to be taken."""
+        """Returns None to fall back to the event loop."""
         path = method.path
         repeatable = path in IDEMPOTENT
         identity = self._settings.identity
@@ -161,5 +159,5 @@ class FastPathCore:
 
 @coroutine
 def to_the_loop() -> Generator[None, None, None]:
-    """The rest of the coroutine that awaits this is to run in the client's event loop."""
+    """Moves the rest of the awaiting coroutine to the client's event loop."""
     yield

@@ -1,4 +1,4 @@
-"""The calls of a blocking client that can take the short cut."""
+"""The blocking client's KV, cluster and auth methods, bound to the fast path."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.client.interfaces import UnaryCore
 
 
 class FastPathCalls(KeyCalls, ClusterCalls, AuthCalls):
-    """See `FastPathCore`."""
+    """The unary methods on a `FastPathCore`."""
 
     def __init__(self, core: UnaryCore) -> None:
         self._core = core

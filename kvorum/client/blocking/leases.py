@@ -1,4 +1,4 @@
-"""Leases for callers that block; see `leases`."""
+"""The blocking wrapper of `AsyncLease`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.client.leases import AsyncLease
 
 
 class Lease:
-    """A lease that is renewed in the background until it is closed. `with` grants it and revokes it at the end."""
+    """A lease that is kept alive in the background. `with` grants it, and revokes it at the end."""
 
     def __init__(self, runner: Runner, inner: AsyncClient, ttl: int, id: int) -> None:
         self._runner = runner
@@ -23,25 +23,25 @@ class Lease:
         self._id = id
         self._inner: AsyncLease | None = None
         self.lost = threading.Event()
-        """Set when it is gone: expired, revoked, or not renewed in time. Never set by closing it."""
+        """Set when the lease has expired, was revoked or was not renewed in time. `close` does not set it."""
 
     @property
     def id(self) -> int:
-        """Its number; 0 until it is granted."""
+        """The lease ID; 0 until it is granted."""
         return self._id if self._inner is None else self._inner.id
 
     @property
     def ttl(self) -> int:
-        """Seconds that a renewal gives."""
+        """The granted TTL in seconds."""
         return self._ttl if self._inner is None else self._inner.ttl
 
     @property
     def alive(self) -> bool:
-        """Whether its keys surely still exist."""
+        """Whether the lease certainly has not expired."""
         return self._inner is not None and self._inner.alive
 
     def open(self, *, timeout: Timeout = ...) -> Self:
-        """Grant it and renew it from now on. With the number of a lease that exists it takes that over."""
+        """Grant the lease, or adopt the one with the given ID, and keep it alive."""
         self._runner.run(self._open(timeout))
         return self
 
@@ -51,12 +51,12 @@ class Lease:
         self._inner = await inner.open(timeout=timeout)
 
     def leave(self) -> None:
-        """Renew it no more, and let it end by itself."""
+        """Stop renewing the lease and let it expire."""
         if self._inner is not None:
             self._runner.run(self._inner.leave())
 
     def close(self, *, timeout: Timeout = ...) -> None:
-        """Revoke it, which deletes its keys. Closing again, or after it was lost, does nothing."""
+        """Revoke the lease, which deletes its keys. Does nothing if it is closed or lost."""
         if self._inner is not None:
             self._runner.run(self._inner.close(timeout=timeout))
 

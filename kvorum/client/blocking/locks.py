@@ -1,4 +1,4 @@
-"""Locks and elections for callers that block; see `holding`."""
+"""The blocking wrappers of locks and elections (`recipes/locks.py`)."""
 
 from __future__ import annotations
 
@@ -18,17 +18,16 @@ H = TypeVar("H", bound=AsyncHold)
 
 
 class Hold(Generic[H]):
-    """Something that one holds at a time, or waits for. `with` waits, and never runs its body without it.
+    """The base of locks and election terms. `with` acquires it, and never runs its body without it.
 
-    A thread cannot be stopped from outside. So a body that is long asks now and then: `lost` is set, and `check` raises
-    LockLost, when it is lost; so does the end of the body.
+    A thread cannot be cancelled, so a long body should poll `lost` or `check`. After a loss the block raises LockLost.
     """
 
     def __init__(self, runner: CoroutineRunner, inner: H) -> None:
         self._runner = runner
         self._inner = inner
         self.lost = threading.Event()
-        """Set when it is lost: its lease expired, was revoked, or could not be renewed in time."""
+        """Set when its lease has expired, was revoked or was not renewed in time."""
 
     @property
     def name(self) -> bytes:
@@ -36,7 +35,7 @@ class Hold(Generic[H]):
 
     @property
     def locked(self) -> bool:
-        """Whether it is surely held."""
+        """Whether the caller holds it, and its lease cannot have expired."""
         return self._inner.locked
 
     @property
@@ -46,32 +45,32 @@ class Hold(Generic[H]):
 
     @property
     def lease_id(self) -> int:
-        """The lease that it is held by. Raises LockError when it is not held."""
+        """The ID of the holder's lease. Raises LockError when it is not held."""
         return self._inner.lease_id
 
     @property
     def header(self) -> rpc.ResponseHeader:
-        """Of the API's reply that made the key. Raises LockError when it is not held."""
+        """The header of the response that created the key. Raises LockError when it is not held."""
         return self._inner.header
 
     @property
     def fence(self) -> int:
-        """A number that grows with every holder. Raises LockError when it is not held."""
+        """A fencing token, which increases with every holder. Raises LockError when it is not held."""
         return self._inner.fence
 
     @property
     def held(self) -> Condition:
-        """For transactions: it is still held. Raises LockError when it is not."""
+        """A transaction condition: the caller is still the holder. Raises LockError when it is not held."""
         return self._inner.held
 
     def check(self) -> None:
-        """Raises LockLost unless it is surely held."""
+        """Raises LockLost unless `locked` is true."""
         if not self._inner.locked:
             raise LockLost(f"{self._inner.name!r} is not held any more")
 
     def acquire(self, *, wait: float | None = None) -> Self:
-        """Wait until it is held, or for `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost when its
-        lease ended meanwhile."""
+        """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
+        expires meanwhile."""
         self._runner.run(self._acquire(wait))
         return self
 
@@ -81,8 +80,8 @@ class Hold(Generic[H]):
         self._inner.when_lost(self.lost.set)
 
     def release(self) -> None:
-        """Give it up: the next one has it at once, or, if no member can be reached, when the lease has ended. Raises
-        LockLost if it was lost before, and LockError if it was not held."""
+        """Release it to the next waiter; if no member is reachable, that happens when the lease expires. Raises
+        LockLost if it was already lost, and LockError if it was not held."""
         self._runner.run(self._inner.release())
 
     def __enter__(self) -> Self:
@@ -97,12 +96,12 @@ class Hold(Generic[H]):
 
 
 class Lock(Hold[AsyncLock]):
-    """A lock; see `Hold`."""
+    """A distributed lock. `with` acquires it. A long body should poll `lost` or `check`."""
 
 
 class Term(Hold[AsyncTerm]):
-    """The time in which the caller leads; see `Hold`."""
+    """The caller's leadership in an election. `with` waits for it. A long body should poll `lost` or `check`."""
 
     def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
-        """Tell another value to those who observe the election. Raises NotLeader."""
+        """Publish a new value to the election's observers. Raises NotLeader."""
         self._runner.run(self._inner.announce(value, timeout=timeout))

@@ -1,4 +1,4 @@
-"""An event loop in a thread, for callers that block."""
+"""An asyncio event loop in a background thread, which runs coroutines for the blocking client."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from kvorum.runtime.platforms import WAIT_SLICE_S, new_background_loop
 T = TypeVar("T")
 
 CANCEL_S: Final = 1.0
-"""What a call has to end that its caller has given up."""
+"""How long an interrupted caller waits for its call to be cancelled."""
 
 STOP_S: Final = 2.0
-"""What tasks have to tidy up when the loop ends."""
+"""How long tasks may take to clean up when the loop stops."""
 
 
 class CoroutineRunner(Protocol):
-    """What runs coroutines for a thread that waits for them."""
+    """Runs coroutines for a thread that waits for them."""
 
     def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
-        """What the coroutine returns or raises."""
+        """Run the coroutine and return its result."""
 
     def each(self, items: AsyncIterator[T], /) -> Iterator[T]:
-        """What an asynchronous iterator gives."""
+        """Iterate over an asynchronous iterator."""
 
 
 class _Job(Generic[T]):
@@ -59,7 +59,7 @@ class _Job(Generic[T]):
             self._task.cancel()
 
     def give_up(self, loop: asyncio.AbstractEventLoop) -> None:
-        """The thread was interrupted: cancel it, and give it a moment to leave nothing behind."""
+        """The thread was interrupted: cancel the task and briefly wait for its cleanup."""
         if self._error is None:
             loop.call_soon_threadsafe(self.cancel)
             self._done.acquire(timeout=CANCEL_S)
@@ -74,7 +74,7 @@ class _Job(Generic[T]):
         self._done.release()
 
     def wait(self) -> T:
-        """Signals are let in: a lock that is waited for without a time can be interrupted."""
+        """Wait for the result. A signal can interrupt the wait."""
         while not self._done.acquire(True, WAIT_SLICE_S or -1):
             pass
         if self._error is not None:
@@ -89,13 +89,13 @@ class LoopRunner:
         self._loop: Final = loop
         self._context: Final = context
         self._jobs: deque[_Job[Any]] = deque()
-        """Those that are to begin."""
+        """Jobs that have not started."""
         self._woken = False
-        """Whether the loop will look at them in any case: many threads share one wake."""
+        """Whether a wake-up is already scheduled: many threads share one."""
         self._ended = False
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """What the coroutine returns or raises. An interrupted caller leaves it cancelled."""
+        """Run the coroutine and return its result. It is cancelled if the caller is interrupted."""
         job = _Job(coroutine)
         self._jobs.append(job)
         if self._ended:
@@ -113,12 +113,12 @@ class LoopRunner:
             raise
 
     def _begin(self) -> None:
-        self._woken = False  # first: whoever still sees it set has added its job before
+        self._woken = False  # first: a thread that still sees it set has already added its job
         while self._jobs:
             self._jobs.popleft().begin()
 
     def _refuse(self) -> None:
-        """Nothing begins any more. Several threads may be here."""
+        """Fail the jobs that have not started. Thread-safe."""
         while True:
             try:
                 job = self._jobs.popleft()
@@ -141,7 +141,7 @@ class LoopThread(LoopRunner):
         return self._thread.ident
 
     def stop(self) -> None:
-        """End the loop, after its tasks have had a moment to tidy up. Stopping again does nothing."""
+        """Stop the loop after its tasks have had time to clean up. Idempotent."""
         if self._thread.is_alive() and not self._loop.is_closed():
             try:
                 self._loop.call_soon_threadsafe(self._loop.stop)
@@ -160,7 +160,7 @@ class LoopThread(LoopRunner):
             self._tidy()
 
     def _tidy(self) -> None:
-        """End what is still under way, and the loop."""
+        """Cancel the remaining tasks and close the loop."""
         loop = self._loop
         try:
             tasks = asyncio.all_tasks(loop)

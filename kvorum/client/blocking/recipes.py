@@ -1,4 +1,4 @@
-"""Barriers, queues, live prefixes and transactions for callers that block."""
+"""The blocking wrappers of barriers, queues, live prefixes, services, mirrors and STM."""
 
 from __future__ import annotations
 
@@ -25,43 +25,43 @@ P = ParamSpec("P")
 
 
 class Barrier:
-    """While somebody holds it, all who come wait."""
+    """A barrier, which blocks waiters while it is held."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
     def hold(self, *, timeout: Timeout = ...) -> None:
-        """Let nobody pass. Raises Conflict if it is held already."""
+        """Block waiters. Raises Conflict if the barrier is already held."""
         self._runner.run(self._inner.hold(timeout=timeout))
 
     def release(self, *, timeout: Timeout = ...) -> None:
-        """Let all pass."""
+        """Unblock all waiters."""
         self._runner.run(self._inner.release(timeout=timeout))
 
     def wait(self) -> None:
-        """Return when nobody holds it."""
+        """Wait until the barrier is not held."""
         self._runner.run(self._inner.wait())
 
 
 class DoubleBarrier:
-    """Lets `count` processes begin together, and end together."""
+    """A barrier that `count` processes enter together and leave together."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncDoubleBarrier) -> None:
         self._runner = runner
         self._inner = inner
 
     def enter(self) -> None:
-        """Return when all are here. Raises Refused when there are more than `count`."""
+        """Wait until all processes have entered. Raises Refused if there are more than `count`."""
         self._runner.run(self._inner.enter())
 
     def leave(self) -> None:
-        """Return when all have left."""
+        """Wait until all processes have left."""
         self._runner.run(self._inner.leave())
 
 
 class Queue:
-    """First in, first out. An item is given to one taker, and is gone from the queue then."""
+    """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncQueue) -> None:
         self._runner = runner
@@ -81,7 +81,7 @@ class Queue:
 
 
 class PriorityQueue:
-    """The lowest number first; of one number, first in, first out."""
+    """A queue that yields the lowest priority number first, and is FIFO within one priority."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncPriorityQueue) -> None:
         self._runner = runner
@@ -101,7 +101,7 @@ class PriorityQueue:
 
 
 class Live(Mapping[Text, KeyValue]):
-    """All keys with a prefix, as they are a moment later: `cfg["cfg/mode"].text`. Read it while `with` is open.
+    """A read-only mapping of a prefix, which a watch keeps current within `with`: `cfg["cfg/mode"].text`.
 
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
     """
@@ -112,7 +112,7 @@ class Live(Mapping[Text, KeyValue]):
 
     @property
     def revision(self) -> int:
-        """It is as the store was at this revision, or later."""
+        """The mapping is at least as new as this revision."""
         return self._inner.revision
 
     def __getitem__(self, key: Text) -> KeyValue:
@@ -136,17 +136,17 @@ class Live(Mapping[Text, KeyValue]):
         return self._inner.values()
 
     def open(self) -> Self:
-        """Read everything once, and follow from there."""
+        """Read all keys and start the watch."""
         self._runner.run(self._inner.open())
         return self
 
     def changed(self, after: int | None = None) -> int:
-        """Wait for the next change; gives its revision. With `after` return at once if there was one since. Raises
-        EtcdError when it cannot go on."""
+        """Wait for the next change, or one after revision `after`, and return its revision. Raises EtcdError if the
+        watch has failed."""
         return self._runner.run(self._inner.changed(after))
 
     def close(self) -> None:
-        """Follow no more; what is there stays as it is."""
+        """Stop the watch. The mapping keeps its contents."""
         self._runner.run(self._inner.close())
 
     def __enter__(self) -> Self:
@@ -157,7 +157,7 @@ class Live(Mapping[Text, KeyValue]):
 
 
 class Service:
-    """The instances of one service, by names of their own choice."""
+    """The registry of one service's instances."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncService) -> None:
         self._runner = runner
@@ -166,24 +166,24 @@ class Service:
     def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
     ) -> None:
-        """Tell where an instance listens; with a lease only while that lives."""
+        """Register an instance's address. With `lease`, it is removed when the lease expires."""
         self._runner.run(self._inner.add(instance, address, metadata=metadata, lease=lease, timeout=timeout))
 
     def remove(self, instance: Text, *, timeout: Timeout = ...) -> None:
-        """An instance is no longer there."""
+        """Deregister an instance."""
         self._runner.run(self._inner.remove(instance, timeout=timeout))
 
     def instances(self, *, timeout: Timeout = ...) -> Instances:
-        """All there are, by name."""
+        """The registered instances, by name."""
         return self._runner.run(self._inner.instances(timeout=timeout))
 
     def watch(self) -> Iterator[Instances]:
-        """All there are now, then again after each change."""
+        """Yield all instances now, and again after each change."""
         return self._runner.each(self._inner.watch())
 
 
 class Mirror:
-    """A source to be copied. `revision` is how far the copy is: with it another mirror goes on where this one was."""
+    """A source for copying a prefix. `revision` is the copy's progress, from which another mirror can resume."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncMirror) -> None:
         self._runner = runner
@@ -194,24 +194,24 @@ class Mirror:
         return self._inner.revision
 
     def base(self) -> Iterator[Page]:
-        """All keys, in pages, as they are at one revision."""
+        """Yield all keys at one revision, in pages."""
         return self._runner.each(self._inner.base())
 
     def changes(self) -> Iterator[Change]:
-        """What has changed after `revision`, without end. Raises Compacted when that is no longer known: then make the
-        copy anew, without what it has and the base does not."""
+        """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
+        lacks."""
         return self._runner.each(self._inner.changes())
 
 
 class Attempt:
-    """One run of a transaction's function: what it reads and writes with. Values read by index are text."""
+    """The handle through which one attempt of an `atomic` function reads and writes. Indexing returns text."""
 
     def __init__(self, runner: CoroutineRunner, inner: AsyncAttempt) -> None:
         self._runner = runner
         self._inner = inner
 
     def get(self, key: Text) -> bytes | None:
-        """The value of a key, with the writes of this run; None if it does not exist."""
+        """The value of a key, including this attempt's writes; None if it does not exist."""
         return self._runner.run(self._inner.get(key))
 
     def text(self, key: Text) -> str | None:
@@ -219,15 +219,15 @@ class Attempt:
         return self._runner.run(self._inner.text(key))
 
     def item(self, key: Text) -> KeyValue | None:
-        """A key as the store has it, without the writes of this run."""
+        """The stored key, without this attempt's writes."""
         return self._runner.run(self._inner.item(key))
 
     def put(self, key: Text, value: Text, *, lease: int = 0) -> None:
-        """Write a key at the end."""
+        """Write a key at the commit."""
         self._inner.put(key, value, lease=lease)
 
     def delete(self, key: Text) -> None:
-        """Delete a key at the end."""
+        """Delete a key at the commit."""
         self._inner.delete(key)
 
     def __getitem__(self, key: Text) -> str:
@@ -247,7 +247,7 @@ class Attempt:
 def atomic(
     runner: CoroutineRunner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level
 ) -> Callable[P, T]:
-    """The function as one that does all or nothing."""
+    """Wrap the function in a transaction that is retried after conflicts."""
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

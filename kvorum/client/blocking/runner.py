@@ -1,4 +1,4 @@
-"""The thread that a blocking client's calls run in: made when one needs it, gone with the client, anew after a fork."""
+"""The life cycle of a blocking client's event loop: started on demand, stopped on close, replaced after a fork."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class Runner:
     """Runs coroutines for any number of threads."""
 
     def __init__(self, close: Callable[[], Coroutine[Any, Any, None]], forget: Callable[[], object]) -> None:
-        """`close` is run at the end, before the loop stops; `forget` is called in a forked child, and gives what must
-        not be collected there."""
+        """`close` runs before the loop stops. `forget` is called in a forked child, and returns the objects that must
+        not be garbage-collected there."""
         self._close = close
         self._forget = forget
         self._lock = threading.Lock()
@@ -35,11 +35,11 @@ class Runner:
 
     @property
     def here(self) -> bool:
-        """Whether this is its thread."""
+        """Whether the caller runs in the loop's thread."""
         return self._thread is not None and self._thread.ident == threading.get_ident()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """What the coroutine returns or raises. Raises Closed after `close`."""
+        """Run the coroutine and return its result. Raises Closed after `close`."""
         thread = self._thread
         if thread is None:
             try:
@@ -50,7 +50,7 @@ class Runner:
         return thread.run(coroutine)
 
     def each(self, items: AsyncIterator[T]) -> Iterator[T]:
-        """What an asynchronous iterator gives."""
+        """Iterate over an asynchronous iterator."""
         try:
             while not isinstance(item := self.run(_next(items)), _End):
                 yield item
@@ -77,12 +77,12 @@ class Runner:
                 raise Closed("the client is closed", Code.CANCELLED)
             if self._thread is None:
                 self._thread = _start_loop()
-                # Also for a client that nobody closes: when it is collected, or the interpreter exits.
+                # This also stops an unclosed client, when it is collected or the interpreter exits.
                 self._end = weakref.finalize(self, self._thread.stop)
             return self._thread
 
     def forked(self) -> None:
-        """This process is a child now, and what the thread had is its parent's."""
+        """Reset in a forked child."""
         _FORSAKEN.append((self._thread, self._end, self._forget()))
         self._thread = self._end = None
         self._lock = threading.Lock()
@@ -100,7 +100,7 @@ def _start_loop() -> LoopThread | GeventLoop:
 
 
 class _End:
-    """What comes after the last item."""
+    """Marks the end of an iteration."""
 
 
 async def _next(items: AsyncIterator[T]) -> T | _End:
@@ -109,7 +109,7 @@ async def _next(items: AsyncIterator[T]) -> T | _End:
 
 _RUNNERS: Final[weakref.WeakSet[Runner]] = weakref.WeakSet()
 _FORSAKEN: Final[list[object]] = []
-"""What a forked process must not touch, or even collect: sockets are shared with the parent."""
+"""Objects that a forked child must not use or collect: their sockets are shared with the parent."""
 
 
 def _after_fork() -> None:

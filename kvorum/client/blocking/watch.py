@@ -1,4 +1,4 @@
-"""Watches for callers that block; see `watching`."""
+"""The blocking wrappers of `AsyncWatch` and `AsyncWatchReplies`."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ T = TypeVar("T")
 
 
 class WatchRunner(Protocol):
-    """Where the coroutines of a watch run: the client's event loop, or the thread that waits."""
+    """Runs a watch's coroutines, in the client's event loop or in the waiting thread."""
 
     @property
     def closed(self) -> bool:
-        """Whether the client is."""
+        """Whether the client is closed."""
 
     def run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
-        """What the coroutine returns or raises."""
+        """Run the coroutine and return its result."""
 
 
 class Watch:
-    """The changes of some keys, one revision at a time: `for change in watch`. For one thread.
+    """A watch that yields one revision at a time: `for change in watch`. Only one thread may iterate.
 
-    In `with` it stands from the first line of the block on; else from the first change that is asked for.
+    It is established on entering `with`, or else at the first iteration.
     """
 
     def __init__(self, runner: WatchRunner, inner: AsyncWatch) -> None:
@@ -38,7 +38,7 @@ class Watch:
 
     @property
     def revision(self) -> int:
-        """All changes up to this one have been handed out: another watch may go on with `after=watch.revision`."""
+        """All changes up to this revision were delivered. Another watch can resume with `after=watch.revision`."""
         return self._inner.revision
 
     def __enter__(self) -> Self:
@@ -52,7 +52,7 @@ class Watch:
         return self
 
     def __next__(self) -> Change:
-        """Raises Compacted when history was compacted before it could be told: read anew, then watch after that."""
+        """Raises Compacted if undelivered history was compacted: list again, then watch after the list's revision."""
         ready = self._inner.ready
         try:
             if not ready and not self._runner.run(self._inner.fill()):
@@ -62,20 +62,20 @@ class Watch:
         return ready.popleft()  # here, not in the loop: an interrupted wait loses nothing
 
     def next(self, timeout: float | None = None) -> Change:
-        """The next change. Raises Timeout when none has come in so many seconds, and Closed after `close`."""
+        """The next change. Raises Timeout after `timeout` seconds, and Closed after `close`."""
         ready = self._inner.ready
         if not ready and not self._runner.run(self._inner.replies.within(self._inner.fill, timeout)):
             raise Closed("the watch is closed", Code.CANCELLED)
         return ready.popleft()
 
     def close(self) -> None:
-        """End it, also from another thread: who waits for a change gets the end of the loop."""
+        """Cancel the watch, from any thread. A waiting iteration stops."""
         if not self._runner.closed:
             self._runner.run(self._inner.close())
 
 
 class WatchReplies:
-    """The API's replies to a watch, as if its stream never broke."""
+    """A watch that yields raw responses, and resumes after a lost connection."""
 
     def __init__(self, runner: WatchRunner, inner: AsyncWatchReplies) -> None:
         self._runner = runner
@@ -83,20 +83,19 @@ class WatchReplies:
 
     @property
     def revision(self) -> int:
-        """All changes up to this one have been handed out."""
+        """All changes up to this revision were delivered."""
         return self._inner.revision
 
     def open(self) -> None:
-        """Returns when the watch stands: no later change will be missed."""
+        """Wait until the watch is established: no later change will be missed."""
         self._runner.run(self._inner.open())
 
     def next(self, timeout: float | None = None) -> rpc.WatchResponse:
-        """The next reply. Raises Timeout when none has come in so many seconds, Closed after `close`, and Compacted
-        when the history it wants is gone."""
+        """The next response. Raises Timeout after `timeout` seconds, Closed after `close`, and Compacted."""
         return self._runner.run(self._inner.within(self._inner.next, timeout))
 
     def request_progress(self) -> None:
-        """Have the server say how far it is; from any thread. It answers only while nothing is left to tell."""
+        """Request a progress notification, from any thread. The server sends it only if the watch has caught up."""
         self._runner.run(self._inner.request_progress())
 
     def __enter__(self) -> Self:
@@ -114,7 +113,7 @@ class WatchReplies:
             return
 
     def close(self) -> None:
-        """End it, also from another thread."""
+        """Cancel the watch, from any thread."""
         if not self._runner.closed:
             self._runner.run(_called(self._inner.close))
 

@@ -1,7 +1,7 @@
-"""Watches of threads that wait for each change, on connections of their own: no event loop, no other thread.
+"""Dedicated connections for the blocking client's watches, which the waiting thread reads itself.
 
-An event takes a third of the time that it takes by way of the loop's thread. The watch itself is the same, see
-`watching`: its coroutines run in the caller's thread, which waits in the kernel where others would wait for the loop.
+An event takes a third of the time that it takes through the loop's thread. The logic is that of `client/watch.py`: its
+coroutines run in the caller's thread, and block in the kernel instead of yielding to a loop.
 """
 
 from __future__ import annotations
@@ -37,27 +37,26 @@ R = TypeVar("R", bound=Message)
 T = TypeVar("T")
 
 MOST: Final = 16
-"""Watches of one client that have connections of their own. Further ones share that of the event loop: who has so many
-does not wait for each."""
+"""The most dedicated watch connections per client. Further watches share the event loop's connection."""
 
 TICK_S: Final = 1.0
-"""So often a connection on which nothing comes is looked at."""
+"""The interval at which an idle connection's timers are checked."""
 
 CONNECT_S: Final = 5.0
-"""To a member that is the only one. Where there are more, the next is tried after `SILENCE_S`."""
+"""The connect timeout with a single endpoint. With several, the next is tried after `SILENCE_S`."""
 
 MAX_TIMEOUT_S: Final = 16 * SILENCE_S
 
 
 class WaitExpired(BaseException):
-    """What is awaited has taken as long as it may, see `within`: nobody between here and there is to catch it."""
+    """The timeout of `within` has passed. A BaseException, so that no handler in between catches it."""
 
 
 class WatchConnections:
-    """Those of one client."""
+    """The dedicated watch connections of one client."""
 
     def __init__(self, settings: Settings, core: FastPathCore, run: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
-        """`run` gives what a single call does."""
+        """`run` executes a unary call's coroutine."""
         self.settings = settings
         self.core = core
         self.run = run
@@ -66,7 +65,7 @@ class WatchConnections:
         self.closed = False
 
     def begin(self) -> BlockingStreams | None:
-        """For one more watch; None when that is to go the usual way."""
+        """Reserve a connection for a watch; None if the watch must use the event loop."""
         with self._lock:
             if len(self._open) >= MOST:
                 return None
@@ -86,12 +85,12 @@ class WatchConnections:
             streams.close()
 
     def leave(self, address: str) -> None:
-        """A member has fallen silent: its watches go on elsewhere."""
+        """Move the watches of an unresponsive member to another."""
         for streams in self._all():
             streams.leave(address)
 
     def forget(self) -> object:
-        """Begin anew in a forked child. Gives what must not be collected there."""
+        """Reset in a forked child. Returns the objects that must not be garbage-collected there."""
         self._lock = threading.RLock()
         return [streams.forget() for streams in self._all()]
 
@@ -101,8 +100,7 @@ class WatchConnections:
 
 
 class BlockingStreams:
-    """What one watch asks for, see `kvorum.client.interfaces.StreamingCore`; and what runs its coroutines, in the
-    thread that waits for it."""
+    """The `StreamingCore` of one watch. It also runs the watch's coroutines in the waiting thread."""
 
     def __init__(self, lines: WatchConnections) -> None:
         self._lines = lines
@@ -110,31 +108,31 @@ class BlockingStreams:
         self.timeout_s = lines.settings.timeout_s
         self._endpoints = lines.core.direct.endpoints
         self.until: float | None = None
-        """When what is awaited is to raise Expired, by the monotonic clock."""
+        """When a wait raises WaitExpired, by the monotonic clock."""
         self.silent_at: float | None = None
-        """When the member in use has been silent for too long, if it is to say something."""
+        """When the current member counts as unresponsive, if a response is expected."""
         self._patience_s = SILENCE_S
         self._ended = threading.Event()
         self._ready: deque[Change] | None = None
-        # Both lead here: were they held, who drops a watch would leave its connection to the garbage collector.
+        # Weak, because both refer to this object: a cycle would keep a dropped watch's connection open.
         self._replies: ref[AsyncWatchReplies] | None = None
         self._call: ref[BlockingStreamCall] | None = None
 
-    # For who waits.
+    # For the waiting thread.
 
     def serve(self, replies: AsyncWatchReplies, ready: deque[Change] | None = None) -> None:
-        """This is the watch, and where its changes go."""
+        """Attach the watch and its queue of changes."""
         self._replies = ref(replies)
         self._ready = ready
 
     @property
     def closed(self) -> bool:
-        """Whether the client is."""
+        """Whether the client is closed."""
         return self._lines.closed
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """What the coroutine returns or raises. If a signal's handler raises something meanwhile, what has come and did
-        not reach the caller comes again."""
+        """Run the coroutine and return its result. If a signal handler raises meanwhile, undelivered changes are
+        fetched again."""
         replies = self._replies() if self._replies is not None else None
         assert replies is not None
         reached = replies.next_revision
@@ -160,13 +158,13 @@ class BlockingStreams:
             replies.close()
 
     def leave(self, address: str) -> None:
-        """Go on elsewhere if it is at this member."""
+        """Fail over if the watch is at this member."""
         call = self._call() if self._call is not None else None
         if call is not None and call.address == address:
             call.interrupt()
 
     def forget(self) -> object:
-        """Begin anew in a forked child."""
+        """Reset in a forked child."""
         replies = self._replies() if self._replies is not None else None
         return replies.forget() if replies is not None else None
 
@@ -222,12 +220,12 @@ class BlockingStreams:
         return _Expecting(self)
 
     def expect(self) -> None:
-        """The member is to answer soon, if there is another."""
+        """Start the response timeout, if there is another endpoint."""
         if len(self._endpoints) > 1:
             self.silent_at = time.monotonic() + self._patience_s
 
     def expect_nothing(self) -> None:
-        """It has, or was given up. Each time it may take longer: perhaps all are slow."""
+        """Stop that timeout. It doubles after each expiry, since all members may be slow."""
         if self.silent_at is not None:
             is_late = time.monotonic() >= self.silent_at
             self._patience_s = min(2 * self._patience_s, MAX_TIMEOUT_S) if is_late else SILENCE_S
@@ -247,7 +245,7 @@ class BlockingStreams:
         self._lines.remove(self)
 
     def check(self) -> None:
-        """Raises Expired when that is due."""
+        """Raises WaitExpired when that is due."""
         if self.until is not None and time.monotonic() >= self.until:
             raise WaitExpired
 
@@ -296,7 +294,7 @@ class _Within:
 
 
 class _Inbox:
-    """What has come of a call. It knows nothing of the connection, so that both go when nobody wants them any more."""
+    """A call's received messages. It does not refer to the connection, so that there is no reference cycle."""
 
     def __init__(self) -> None:
         self.messages: deque[bytes] = deque()
@@ -313,8 +311,7 @@ class _Inbox:
 
 
 class BlockingStreamCall:
-    """A streaming call on a line of its own; see `OpenCall`. One thread reads; any may send, or
-    end it, also the handler of a signal that has interrupted the reader."""
+    """An `OpenCall` on a dedicated connection. One thread reads. Any thread or signal handler may send or cancel."""
 
     def __init__(self, line: BlockingConnection, path: str, fields: Fields, streams: BlockingStreams) -> None:
         self._line = line
@@ -326,7 +323,7 @@ class BlockingStreamCall:
         self._cancelled = False
         self._stream = ClientStream(path, fields, None, self._inbox)
         if not line.connection.start(self._stream, time.monotonic()):
-            self._inbox.end = (Code.UNAVAILABLE, "the server takes no calls", grpc.NO_METADATA)
+            self._inbox.end = (Code.UNAVAILABLE, "the server accepts no new calls", grpc.NO_METADATA)
 
     @property
     def address(self) -> str:
@@ -377,7 +374,7 @@ class BlockingStreamCall:
         self._line.close()
 
     def _receive(self) -> None:
-        """Wait for something to come, or for a moment."""
+        """Wait for data, for at most one tick."""
         line, streams = self._line, self._streams
         until, silent_at = streams.until, streams.silent_at
         wait_s = TICK_S
@@ -386,7 +383,7 @@ class BlockingStreamCall:
             wait_s = min(wait_s, *(max(0.0, at - now) for at in (until, silent_at) if at is not None))
             if not wait_s and not line.has_more:
                 streams.check()
-                self._lose("the server has fallen silent")
+                self._lose("the server is unresponsive")
                 return
         try:
             with self._lock:
@@ -407,7 +404,7 @@ class BlockingStreamCall:
         except TimeoutError:
             with self._lock:
                 line.connection.tick(time.monotonic())
-                # At once: its time counts from now.
+                # Immediately, since a ping's timeout has started.
                 self._flush()
         except OSError as error:
             self._lose(str(error))

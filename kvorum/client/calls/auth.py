@@ -1,4 +1,4 @@
-"""Calls about users, roles and what they may do."""
+"""The client's methods for authentication, users and roles."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ _NAMES: Final = {kind: name for name, kind in _KINDS.items()}
 
 
 class AuthCalls:
-    """Who may do what. Each raises EtcdError."""
+    """Authentication and RBAC methods. Each raises EtcdError."""
 
     _core: UnaryCore
 
     async def enable_auth(self, *, timeout: Timeout = ...) -> None:
-        """From now on everybody must log in. There must be a user `root` with the role `root`."""
+        """Enable authentication. This requires a user `root` with the role `root`."""
         await self._core.ask(api.AUTH_ENABLE, rpc.AuthEnableRequest(), timeout=timeout)
 
     async def disable_auth(self, *, timeout: Timeout = ...) -> None:
-        """From now on everybody may do everything."""
+        """Disable authentication: every client gets full access."""
         await self._core.ask(api.AUTH_DISABLE, rpc.AuthDisableRequest(), timeout=timeout)
 
     async def auth_enabled(self, *, timeout: Timeout = ...) -> bool:
-        """Whether everybody must log in."""
+        """Whether authentication is enabled."""
         deadline = Deadline(self._core.limit(timeout))
         try:
             return (await self._core.ask(api.AUTH_STATUS, rpc.AuthStatusRequest(), timeout=deadline.left_s)).enabled
         except EtcdError as error:
             if error.code != Code.UNIMPLEMENTED:
                 raise
-        try:  # release 3.4 tells whoever logs in, even without a name
+        try:  # etcd 3.4 reveals it to any login, even one without a name
             await self._core.ask(api.AUTHENTICATE, rpc.AuthenticateRequest(), timeout=deadline.left_s)
         except EtcdError as error:
             if error.message == AUTH_NOT_ENABLED.message:
@@ -58,7 +58,7 @@ class AuthCalls:
         return tuple((await self._core.ask(api.USER_LIST, rpc.AuthUserListRequest(), timeout=timeout)).users)
 
     async def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = ...) -> None:
-        """Add a user; without a password it logs in by a certificate with its name."""
+        """Add a user. Without a password, the user authenticates by a client certificate's common name."""
         request = rpc.AuthUserAddRequest(
             name=name, password=password or "", options=auth.UserAddOptions(no_password=password is None)
         )
@@ -69,7 +69,7 @@ class AuthCalls:
         await self._core.ask(api.USER_DELETE, rpc.AuthUserDeleteRequest(name=name), timeout=timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: Timeout = ...) -> None:
-        """Give a user another password."""
+        """Change a user's password."""
         request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
         await self._core.ask(api.USER_CHANGE_PASSWORD, request, timeout=timeout)
 
@@ -78,12 +78,12 @@ class AuthCalls:
         return tuple((await self._core.ask(api.USER_GET, rpc.AuthUserGetRequest(name=user), timeout=timeout)).roles)
 
     async def grant_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
-        """Give a user a role."""
+        """Grant a role to a user."""
         request = rpc.AuthUserGrantRoleRequest(user=user, role=role)
         await self._core.ask(api.USER_GRANT_ROLE, request, timeout=timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: Timeout = ...) -> None:
-        """Take a role from a user."""
+        """Revoke a role from a user."""
         request = rpc.AuthUserRevokeRoleRequest(name=user, role=role)
         await self._core.ask(api.USER_REVOKE_ROLE, request, timeout=timeout)
 
@@ -92,15 +92,15 @@ class AuthCalls:
         return tuple((await self._core.ask(api.ROLE_LIST, rpc.AuthRoleListRequest(), timeout=timeout)).roles)
 
     async def add_role(self, name: str, *, timeout: Timeout = ...) -> None:
-        """Add a role, which may do nothing yet."""
+        """Add a role without permissions."""
         await self._core.ask(api.ROLE_ADD, rpc.AuthRoleAddRequest(name=name), timeout=timeout)
 
     async def delete_role(self, name: str, *, timeout: Timeout = ...) -> None:
-        """Delete a role, and take it from all users."""
+        """Delete a role, and revoke it from all users."""
         await self._core.ask(api.ROLE_DELETE, rpc.AuthRoleDeleteRequest(role=name), timeout=timeout)
 
     async def permissions(self, role: str, *, timeout: Timeout = ...) -> tuple[Permission, ...]:
-        """What a role may do."""
+        """The permissions of a role."""
         reply = await self._core.ask(api.ROLE_GET, rpc.AuthRoleGetRequest(role=role), timeout=timeout)
         return tuple(Permission(_NAMES[one.permType], one.key, one.range_end) for one in reply.perm)
 
@@ -115,7 +115,7 @@ class AuthCalls:
         end: Text | None = None,
         timeout: Timeout = ...,
     ) -> None:
-        """Let a role read or write a key or a range."""
+        """Grant a role permission to read or write a key or a range."""
         first, last = span(key, prefix, start, end)
         permission = auth.Permission(permType=_KINDS[access], key=first, range_end=last)
         request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
@@ -131,7 +131,7 @@ class AuthCalls:
         end: Text | None = None,
         timeout: Timeout = ...,
     ) -> None:
-        """Take back what `allow` has given for exactly this key or range."""
+        """Revoke the permission that `allow` granted for exactly this key or range."""
         first, last = span(key, prefix, start, end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=first, range_end=last)
         await self._core.ask(api.ROLE_REVOKE_PERMISSION, request, timeout=timeout)

@@ -1,4 +1,4 @@
-"""Calls about the cluster itself: its members, and their maintenance."""
+"""The client's methods for cluster membership and maintenance."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 class ClusterCalls:
-    """What operators do. Each raises EtcdError."""
+    """Membership and maintenance methods. Each raises EtcdError."""
 
     _core: UnaryCore
 
     async def members(self, *, serializable: bool = False, timeout: Timeout = ...) -> tuple[Member, ...]:
-        """The members of the cluster. `serializable`: as the member that is asked knows them."""
+        """The members of the cluster. `serializable` reads one member's local list, without a quorum."""
         request = rpc.MemberListRequest(linearizable=not serializable)
         reply = await self._core.ask(api.MEMBER_LIST, request, timeout=timeout)
         return tuple(values.member(one) for one in reply.members)
@@ -28,26 +28,26 @@ class ClusterCalls:
     async def add_member(
         self, peer_urls: str | Sequence[str], *, learner: bool = False, timeout: Timeout = ...
     ) -> Member:
-        """Make room for a member, which is started afterwards. A learner has no vote until it is promoted."""
+        """Add a member; start it afterwards. A learner does not vote until it is promoted."""
         urls = [peer_urls] if isinstance(peer_urls, str) else list(peer_urls)
         request = rpc.MemberAddRequest(peerURLs=urls, isLearner=learner)
         return values.member((await self._core.ask(api.MEMBER_ADD, request, timeout=timeout)).member)
 
     async def remove_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Take a member out for good."""
+        """Remove a member permanently."""
         await self._core.ask(api.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=id), timeout=timeout)
 
     async def update_member(self, id: int, peer_urls: str | Sequence[str], *, timeout: Timeout = ...) -> None:
-        """Give a member other peer URLs."""
+        """Change a member's peer URLs."""
         urls = [peer_urls] if isinstance(peer_urls, str) else list(peer_urls)
         await self._core.ask(api.MEMBER_UPDATE, rpc.MemberUpdateRequest(ID=id, peerURLs=urls), timeout=timeout)
 
     async def promote_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Give a learner a vote, once it has caught up."""
+        """Promote a learner that has caught up to a voter."""
         await self._core.ask(api.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=id), timeout=timeout)
 
     async def status(self, endpoint: str | None = None, *, timeout: Timeout = ...) -> Status:
-        """How one member is: that at `endpoint`, or the one in use."""
+        """The status of the member at `endpoint`, or of the current one."""
         where = endpoint or self._core.current
         reply = await self._core.ask(api.STATUS, rpc.StatusRequest(), endpoint=where, timeout=timeout)
         return Status(
@@ -73,41 +73,41 @@ class ClusterCalls:
         return StoreHash(reply.hash, reply.compact_revision, reply.hash_revision)
 
     async def defragment(self, endpoint: str | None = None, *, timeout: Timeout = None) -> None:
-        """Have a member give free space of its database back. It may take long, so there is no deadline by itself."""
+        """Defragment a member's database to free disk space. By default there is no timeout."""
         where = endpoint or self._core.current
         await self._core.ask(api.DEFRAGMENT, rpc.DefragmentRequest(), endpoint=where, timeout=timeout)
 
     async def snapshot(
         self, path: str | os.PathLike[str], endpoint: str | None = None, *, timeout: Timeout = None
     ) -> Snapshot:
-        """Copy a member's database into a file, which `etcdutl` and `kvorumutl` restore. The file appears when it is
-        whole and its hash is right."""
+        """Save a snapshot, which `etcdutl` and `kvorumutl` can restore. The file appears once its checksum is
+        verified."""
         from kvorum.client.calls.snapshot import save
 
         replies = self._core.replies(api.SNAPSHOT, rpc.SnapshotRequest(), endpoint=endpoint, timeout=timeout)
         return await save(replies, path)
 
     async def alarms(self, *, timeout: Timeout = ...) -> tuple[Alarm, ...]:
-        """What is wrong with members."""
+        """The active alarms."""
         return _alarms(await self._core.ask(api.ALARM, rpc.AlarmRequest(), timeout=timeout))
 
     async def disarm(self, *, timeout: Timeout = ...) -> tuple[Alarm, ...]:
-        """End all alarms, once their reasons are gone; gives those that it ended."""
+        """Disarm all alarms and return them. Remove their causes first."""
         deadline = Deadline(self._core.limit(timeout))
         raised = (await self._core.ask(api.ALARM, rpc.AlarmRequest(), timeout=deadline.left_s)).alarms
         ended: tuple[Alarm, ...] = ()
-        for one in raised:  # a member ends only what is named
+        for one in raised:  # each request disarms one alarm
             request = rpc.AlarmRequest(action=rpc.AlarmRequest.DEACTIVATE, memberID=one.memberID, alarm=one.alarm)
             ended += _alarms(await self._core.ask(api.ALARM, request, timeout=deadline.left_s))
         return ended
 
     async def move_leader(self, to: int, *, timeout: Timeout = ...) -> None:
-        """Have the leader give its office to a member, by id. Raises NotLeader if no endpoint leads to the leader."""
+        """Transfer leadership to the member with this ID. Raises NotLeader if no endpoint is the leader."""
         deadline = Deadline(self._core.limit(timeout))
         endpoints = self._core.endpoints
         for number, endpoint in enumerate(endpoints):
             left_s = deadline.left_s
-            share_s = None if left_s is None else left_s / (len(endpoints) - number + 1)  # one may stand still
+            share_s = None if left_s is None else left_s / (len(endpoints) - number + 1)  # one may hang
             try:
                 status = await self.status(endpoint, timeout=share_s)
             except (Unavailable, TimedOut):
@@ -116,7 +116,7 @@ class ClusterCalls:
                 request = rpc.MoveLeaderRequest(targetID=to)
                 await self._core.ask(api.MOVE_LEADER, request, endpoint=endpoint, timeout=deadline.left_s)
                 return
-        raise NotLeader("no endpoint leads to the leader", Code.FAILED_PRECONDITION)
+        raise NotLeader("none of the endpoints is the leader", Code.FAILED_PRECONDITION)
 
 
 def _alarms(reply: rpc.AlarmResponse) -> tuple[Alarm, ...]:

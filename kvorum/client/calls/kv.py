@@ -1,4 +1,4 @@
-"""Calls about keys and leases."""
+"""The client's methods for keys, transactions and leases."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from kvorum.client.values import Done
 
 SCAN_PAGE = 1000
-"""Keys of one page, as the reference's mirror reads them."""
+"""Keys per page, as in etcd's mirror."""
 
 
 class KeyCalls:
-    """Reads and writes. Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
+    """KV and lease methods. Each raises EtcdError. `timeout` is in seconds, and defaults to the client's."""
 
     _core: UnaryCore
 
     async def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: Timeout = ...
     ) -> KeyValue | None:
-        """A key as it is, or was at `revision`; None if it does not exist. `serializable`: from the member that is
-        asked, as new as that is, also while the cluster has no leader."""
+        """Read a key, now or at `revision`; None if it does not exist. Reads are linearizable, unless `serializable`
+        allows one member's possibly stale data, which needs no quorum."""
         request = rpc.RangeRequest(key=values.to_bytes(key))
         if revision:
             request.revision = revision
@@ -54,7 +54,7 @@ class KeyCalls:
         keys_only: bool = False,
         timeout: Timeout = ...,
     ) -> Page:
-        """All keys with a prefix, or from `start` on and before `end`, in one reply."""
+        """Read the keys with a prefix, or in [`start`, `end`), in one response."""
         request = range_request(
             span(None, prefix, start, end),
             limit=limit,
@@ -90,8 +90,8 @@ class KeyCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Written:
-        """Write a key. With `if_revision` only while that is its `mod_revision` (0: it does not exist), with `if_value`
-        only while it has that value; else raises Conflict."""
+        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` requires that
+        `mod_revision` (0: the key does not exist) and `if_value` that value; otherwise it raises Conflict."""
         if if_revision is None and if_value is None:
             request = put_request(key, value, lease, previous)
             return values.written(await self._core.ask(api.PUT, request, timeout=timeout))
@@ -112,13 +112,13 @@ class KeyCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Deleted:
-        """Delete a key, or a range. The guards are those of `put`, and go with a single key."""
+        """Delete a key or a range. `if_revision` and `if_value` work as in `put`, for a single key."""
         first, last = span(key, prefix, start, end)
         if if_revision is None and if_value is None:
             request = rpc.DeleteRangeRequest(key=first, range_end=last, prev_kv=previous)
             return values.deleted(await self._core.ask(api.DELETE_RANGE, request, timeout=timeout))
         if key is None:
-            raise TypeError("if_revision and if_value go with a single key")
+            raise TypeError("if_revision and if_value require a single key")
         from kvorum.client.operations import Delete
 
         done = await self._guarded(key, Delete(key, previous=previous), if_revision, if_value, timeout)
@@ -132,7 +132,7 @@ class KeyCalls:
         *,
         timeout: Timeout = ...,
     ) -> Done:
-        """If all conditions hold do `then`, else `other`, at one revision."""
+        """Atomically execute `then` if all conditions hold, otherwise `other`."""
         from kvorum.client.operations import Txn
 
         txn = Txn(when, then, other)
@@ -140,13 +140,13 @@ class KeyCalls:
         return txn.done(reply, reply.header.revision)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = ...) -> None:
-        """Forget the history before a revision. `physical`: return when the database is done with it."""
+        """Discard the history before a revision. `physical` waits until it is deleted from the database."""
         await self._core.ask(api.COMPACT, rpc.CompactionRequest(revision=revision, physical=physical), timeout=timeout)
 
     async def _guarded(
         self, key: Text, operation: Operation, revision: int | None, value: Text | None, timeout: Timeout
     ) -> Done:
-        """The operation, if the key is as wanted; else raises Conflict."""
+        """Execute the operation if the key matches; otherwise raise Conflict."""
         from kvorum.client.operations import Get, Key
 
         when: list[Condition] = []
@@ -161,29 +161,29 @@ class KeyCalls:
             raise Conflict(f"{key!r} {found}", current)
         return done
 
-    # Leases by their number.
+    # Leases by ID.
 
     async def grant_lease(self, ttl: int, *, id: int = 0, timeout: Timeout = ...) -> int:
-        """Make a lease of `ttl` seconds and give its number. Nobody renews it: see `lease` for one that is."""
+        """Grant a lease of `ttl` seconds and return its ID. Unlike `lease`, this does not keep it alive."""
         return (await grant(self._core, ttl, id, timeout)).ID
 
     async def revoke_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> None:
-        """End a lease and delete its keys. Raises LeaseNotFound if it is gone."""
+        """Revoke a lease, which deletes its keys. Raises LeaseNotFound."""
         await revoke(self._core, lease_id(lease), timeout)
 
     async def renew_lease(self, lease: LeaseId, *, timeout: Timeout = ...) -> int:
-        """Renew a lease once; gives the seconds it has now. Raises LeaseNotFound."""
+        """Renew a lease once, and return its TTL in seconds. Raises LeaseNotFound."""
         reply = await self._core.renew(lease_id(lease), timeout)
         if reply.TTL <= 0:
             raise LeaseNotFound(errors.LEASE_NOT_FOUND.message, errors.LEASE_NOT_FOUND.code)
         return reply.TTL
 
     async def keep_alive_once(self, lease: LeaseId, *, timeout: Timeout = ...) -> rpc.LeaseKeepAliveResponse:
-        """Renew a lease once; the API's reply, whose TTL is 0 when the lease is gone."""
+        """Renew a lease once, and return the raw response. Its TTL is 0 if the lease does not exist."""
         return await self._core.renew(lease_id(lease), timeout)
 
     async def lease_info(self, lease: LeaseId, *, keys: bool = False, timeout: Timeout = ...) -> LeaseInfo:
-        """How long a lease has, and on wish its keys. Raises LeaseNotFound."""
+        """A lease's remaining TTL, and optionally its keys. Raises LeaseNotFound."""
         request = rpc.LeaseTimeToLiveRequest(ID=lease_id(lease), keys=keys)
         reply = await self._core.ask(api.TIME_TO_LIVE, request, timeout=timeout)
         if reply.TTL < 0:
@@ -191,7 +191,7 @@ class KeyCalls:
         return LeaseInfo(reply.ID, reply.TTL, reply.grantedTTL, tuple(reply.keys))
 
     async def leases(self, *, timeout: Timeout = ...) -> tuple[int, ...]:
-        """The numbers of all leases."""
+        """The IDs of all leases."""
         reply = await self._core.ask(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), timeout=timeout)
         return tuple(lease.ID for lease in reply.leases)
 

@@ -1,4 +1,4 @@
-"""Leases are granted and revoked once, though the request may have to be sent twice."""
+"""Idempotent lease grants and revokes, which the client can retry after a lost response."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 async def grant(core: UnaryCore, ttl: int, id: int = 0, timeout: Timeout = ...) -> rpc.LeaseGrantResponse:
-    """Make a lease. Its number is chosen here, so that one whose answer was lost is found again."""
+    """Grant a lease. The client chooses the ID, so that a retry finds the same lease."""
     chosen = id or random.SystemRandom().getrandbits(62) + 1  # programs may seed the global generator alike
     request = rpc.LeaseGrantRequest(TTL=ttl, ID=chosen)
     reply: rpc.LeaseGrantResponse | None = await _once(core, api.LEASE_GRANT, request, errors.LEASE_EXIST, timeout)
@@ -23,12 +23,12 @@ async def grant(core: UnaryCore, ttl: int, id: int = 0, timeout: Timeout = ...) 
 
 
 async def revoke(core: UnaryCore, id: int, timeout: Timeout = ...) -> None:
-    """End a lease. Raises LeaseNotFound."""
+    """Revoke a lease. Raises LeaseNotFound."""
     await _once(core, api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=id), errors.LEASE_NOT_FOUND, timeout)
 
 
 async def _once(core: UnaryCore, method: Method[Any, Any], request: Any, done: Status, timeout: Timeout) -> Any:
-    """The reply; None if `done` shows that an earlier try, whose answer was lost, has succeeded."""
+    """The response; None if the error `done` shows that an earlier attempt succeeded."""
     deadline = Deadline(core.limit(timeout))
     in_doubt = False
     while True:

@@ -1,4 +1,4 @@
-"""A snapshot on its way into a file."""
+"""Saves a snapshot stream to a file and verifies its checksum."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from kvorum.pb import rpc_pb2 as rpc
 
 HASH_BYTES: Final = hashlib.sha256().digest_size
 PAGE_BYTES: Final = 512
-"""A database is a multiple of this long; what is over is the hash of all before it."""
+"""A database's size is a multiple of this; the remainder is its SHA-256."""
 
 
 async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.PathLike[str]) -> Snapshot:
-    """Write it beside `path`, and give it that name once it is whole. Raises Corrupt when its hash is wrong, and
-    OSError, also for a path that is a device or the like: it would be replaced."""
+    """Write a temporary file, then rename it to `path`. Raises Corrupt for a wrong checksum, and OSError, also if
+    `path` is a device or similar, which the rename would replace."""
     target = Path(path).resolve()
     if target.exists() and not target.is_file():
-        raise FileExistsError(errno.EEXIST, "Is no ordinary file", str(path))
+        raise FileExistsError(errno.EEXIST, "Not a regular file", str(path))
     part = target.with_name(f"{target.name}.part")
     version = ""
     size = 0
@@ -41,7 +41,7 @@ async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.Path
             held = held[-HASH_BYTES:]
             await asyncio.to_thread(file.write, reply.blob)
         if size % PAGE_BYTES != HASH_BYTES or held != digest.digest():
-            raise Corrupt(f"the snapshot has arrived damaged or short: {size} bytes", Code.DATA_LOSS)
+            raise Corrupt(f"the snapshot is corrupt or truncated: {size} bytes", Code.DATA_LOSS)
         await asyncio.to_thread(_finish, file, part, target)
     except BaseException:
         file.close()
@@ -51,7 +51,7 @@ async def save(replies: AsyncIterator[rpc.SnapshotResponse], path: str | os.Path
 
 
 def _create(path: Path) -> BinaryIO:
-    """Only its owner may read it: it has every key."""
+    """Only the owner may read the file, since it holds every key."""
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb")
 
 

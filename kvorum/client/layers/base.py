@@ -1,4 +1,4 @@
-"""Other ways to see the same cluster: what all features make their calls with, and a layer between may change."""
+"""The base class of client layers, which wrap the core to rewrite or check its calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ R = TypeVar("R", bound=Message)
 
 
 class CoreLayer(Core):
-    """Does everything by another core, whose connections it shares. Closing it closes nothing."""
+    """Delegates everything to another core, whose connections it shares and never closes."""
 
     def __init__(self, whole: Core) -> None:
         self._whole = whole

@@ -1,4 +1,4 @@
-"""A part of the keys as if it were all: every key that goes out gets a prefix, every key that comes back loses it."""
+"""The client's namespace layer: adds a prefix to the keys of requests, and removes it from responses."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ R = TypeVar("R", bound=Message)
 
 
 class Prefix:
-    """Puts a prefix before the keys of requests, and takes it from those of replies, in place."""
+    """Adds and removes a key prefix in messages, in place."""
 
     def __init__(self, prefix: bytes) -> None:
         self.prefix = prefix
         self._end = end_of_prefix(prefix)
 
     def into(self, request: Any) -> None:
-        """A request that has `key` and perhaps `range_end`."""
+        """Add the prefix to a request's `key` and `range_end`."""
         if request.range_end == FROM_KEY:
             request.range_end = self._end
         elif request.range_end:
@@ -36,7 +36,7 @@ class Prefix:
         request.key = self.prefix + request.key
 
     def into_txn(self, txn: rpc.TxnRequest) -> None:
-        """All that a transaction names."""
+        """Add the prefix throughout a transaction."""
         for compare in txn.compare:
             self.into(compare)
         for operation in (*txn.success, *txn.failure):
@@ -49,13 +49,13 @@ class Prefix:
                 self.into(getattr(operation, kind))
 
     def out_of(self, items: Iterable[mvcc.KeyValue]) -> None:
-        """Keys that come back."""
+        """Remove the prefix from these keys."""
         skip = len(self.prefix)
         for item in items:
             item.key = item.key[skip:]
 
     def out_of_reply(self, reply: Any) -> None:
-        """All keys of a reply."""
+        """Remove the prefix throughout a response."""
         if isinstance(reply, rpc.RangeResponse):
             self.out_of(reply.kvs)
         elif isinstance(reply, rpc.PutResponse):
@@ -111,7 +111,7 @@ class PrefixedCore(CoreLayer):
 
 
 def copied(message: Q) -> Q:
-    """A message of one's own."""
+    """A copy that may be modified."""
     copy = type(message)()
     copy.CopyFrom(message)
     return copy

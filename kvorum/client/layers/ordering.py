@@ -1,6 +1,6 @@
-"""Reads that never go back in time: an answer older than one that this client had before is asked for again.
+"""The client's ordering layer: retries a read whose revision is older than one already seen.
 
-Linearizable reads never do. Serializable ones may, when the next call reaches a member that lags.
+That can happen only to a serializable read that reaches a lagging member.
 """
 
 from __future__ import annotations

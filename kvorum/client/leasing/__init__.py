@@ -1,1 +1,1 @@
-"""Keys that a proxy or a client owns, and whose reads it answers itself: etcd's leasing protocol."""
+"""etcd's leasing protocol: a proxy or client owns keys, and serves linearizable reads of them from memory."""

@@ -1,4 +1,4 @@
-"""Leasing for a client: reads of keys that it owns are answered from memory."""
+"""The client's leasing layer: serves reads of the keys that it owns from memory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class LeasingCore(CoreLayer):
         self._way: LeasingTransport | None = None
 
     async def close(self) -> None:
-        """Give up what is owned: writers elsewhere need not wait."""
+        """Release the owned keys, so that other writers need not wait."""
         way, self._way = self._way, None
         if way is not None:
             told = asyncio.Event()
@@ -86,7 +86,7 @@ class LeasingCore(CoreLayer):
 
 
 class _Shown:
-    """An upstream whose calls all show who makes them."""
+    """An upstream that adds the client's credentials to every call."""
 
     def __init__(self, core: Core, upstream: Upstream) -> None:
         self._core = core
@@ -113,7 +113,7 @@ class _Shown:
 
 
 async def _through(way: LeasingTransport, path: str, message: bytes, timeout_s: float | None) -> tuple[int, str, bytes]:
-    """How a call ended."""
+    """The status and response of a call."""
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def done(code: int, text: str, reply: bytes) -> None:

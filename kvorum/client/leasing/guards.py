@@ -1,4 +1,4 @@
-"""Requests and replies of the leasing protocol: what is put around a read or a write, and taken off its answer."""
+"""Builds the guarded transactions of the leasing protocol, and unwraps their responses."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ Range = tuple[bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class LeasingKeys:
-    """Where leasing keys are: `<namespace><prefix><key without the namespace>`."""
+    """Maps keys to their leasing keys: `<namespace><prefix><key without the namespace>`."""
 
     namespace: bytes
     prefix: bytes
 
     @property
     def start(self) -> bytes:
-        """What all of them begin with."""
+        """The prefix of all leasing keys."""
         return self.namespace + self.prefix
 
     @property

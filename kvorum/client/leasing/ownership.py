@@ -1,15 +1,14 @@
-"""Which keys this proxy owns, and what it knows of each: the core of leasing.
+"""The pure core of the leasing protocol: the owned keys and their cached values.
 
-A key is owned while its leasing key exists with this proxy's session lease: every writer that keeps to the protocol
-then asks for the key before it changes it. So what is known of an owned key is the latest, and may be answered as a
-linearizable read. Ownership ends, here before anywhere else,
+A key is owned while its leasing key exists with this session's lease. Every writer that follows the protocol then
+revokes the ownership before it writes, so the cached value can serve linearizable reads. The owner stops serving it
 
-- when a writer elsewhere asks for it (the leasing key gets the value REVOKE),
-- when the leasing key is gone,
-- before the session lease can have expired, as judged by when its last renewal was sent,
-- when the outcome of a write of one's own is not known.
+- when another writer sets the leasing key to REVOKE,
+- when the leasing key is deleted,
+- before the session's lease can expire, counted from when its last renewal was sent,
+- when the outcome of its own write is unknown.
 
-While a write of one's own is under way reads go to a member.
+While its own write is in flight, reads go to a member.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from kvorum.pb.rpc_pb2 import RangeResponse, ResponseHeader
 from kvorum.ranges import covers
 
 MAX_OWNED: Final = 10_000
-"""Keys owned at once; the one not read for the longest is given back for another."""
+"""The most owned keys; the least recently read one is released first."""
 
 MAX_REMEMBERED: Final = 10_000
 """Ends of ownership that are remembered. An acquisition whose answer is older than one forgotten does not count."""
 
 BLOCKED_S: Final = 2.0
-"""A key that a writer elsewhere has asked for is not acquired again for this long, as at the reference."""
+"""A key that another writer has revoked is not acquired again for this long, as in etcd."""
 
 
 class OwnedKey:
@@ -45,7 +44,7 @@ class OwnedKey:
         self.reply = reply
         """The RangeResponse to a read of the key."""
         self.writing = 0
-        """Writes of one's own under way."""
+        """The owner's writes in flight."""
 
 
 class Ownership:
@@ -111,7 +110,7 @@ class Ownership:
         """It was not, or that is not known."""
         self._acquiring.discard(key)
 
-    # Writes of one's own.
+    # The owner's writes.
 
     def revision(self, key: bytes) -> int:
         """The revision of the creation of the leasing key, for a write's guard: 0 when the key is not owned."""

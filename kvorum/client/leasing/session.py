@@ -1,7 +1,7 @@
-"""The session of a leasing proxy: its lease, and the watch by which it learns of its leasing keys.
+"""A leasing session: its lease, and the watch of the leasing keys.
 
-Both are needed for ownership, so when either fails all ownership ends, the lease is revoked, and a new session begins:
-that also holds when the endpoint in use is lost.
+Ownership needs both. If either fails, or the endpoint is lost, all ownership ends, the lease is revoked and a new
+session starts.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ LAST_PAUSE_S: Final = 10.0
 CALL_TIMEOUT_S: Final = 7.0
 
 LEAVE_S: Final = 1.0
-"""What the cluster has to hear that what was owned is given up, before whoever owned it goes."""
+"""How long a stopping owner waits for the cluster to confirm the release."""
 
 
 class LeasingUpstream(Transport, Protocol):
-    """What is used of the way to the cluster."""
+    """The part of the transport that leasing uses."""
 
     def flush(self) -> None:
         """Write what calls have produced."""
@@ -78,7 +78,7 @@ class LeasingSession:
         self._logger = logger
         self._lease = 0
         self._number = 0
-        """Of the session: what comes of an older one is not looked at."""
+        """The session's number; responses to earlier sessions are ignored."""
         self._granted_until = 0.0
         self._streams: list[ClientStream] = []
         self._keep_alive: ClientStream | None = None
@@ -107,8 +107,7 @@ class LeasingSession:
         self._upstream.call(LEASE_GRANT, request, read_as(LeaseGrantResponse, granted), (), CALL_TIMEOUT_S)
 
     def stop(self, done: Callable[[], None]) -> None:
-        """Gives up everything: writers elsewhere need not wait. `done` is called when the cluster knows, or cannot be
-        told soon."""
+        """Release all keys, so that other writers need not wait. Calls `done` on confirmation, or after a timeout."""
         self._stopped = True
         lease = self._end()
         if lease:
@@ -129,7 +128,7 @@ class LeasingSession:
             self._pause_s = 0.0
             self._ownership.lease = self._lease
             self._ownership.valid_until = self._granted_until
-            self._logger.info("leasing session begins", lease=f"{self._lease:016x}")
+            self._logger.info("leasing session started", lease=f"{self._lease:016x}")
             self._keep_alive = self._open(KEEP_ALIVE, self._on_renewed)
             self._renew()
         for event in response.events:
@@ -169,7 +168,7 @@ class LeasingSession:
         try:
             on_message(message)
         except DecodeError as error:
-            self._lost(f"no message of the API: {error}")
+            self._lost(f"malformed response: {error}")
 
     def ended(self, number: int, text: str) -> None:
         """A stream of session `number` has ended."""
@@ -178,7 +177,7 @@ class LeasingSession:
 
     def _lost(self, reason: str) -> None:
         """The session is over: another begins."""
-        self._logger.info("leasing session over", reason=reason)
+        self._logger.info("leasing session lost", reason=reason)
         lease = self._end()
         if lease:
             self._revoke(lease, _ignored, CALL_TIMEOUT_S)

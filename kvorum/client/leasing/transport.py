@@ -1,6 +1,6 @@
-"""The way to the cluster through the leasing protocol: reads make keys owned, writes ask for them.
+"""A transport that follows the leasing protocol: reads acquire ownership of keys, and writes revoke it.
 
-It is that of a proxy with --experimental-leasing-prefix, and of a client that asked for it.
+A proxy with --experimental-leasing-prefix and `Client.leasing` use it.
 """
 
 from __future__ import annotations
@@ -34,8 +34,7 @@ ASK_AGAIN_S: Final = 1.0
 """A writer that waits for an owner asks again after this."""
 
 PATIENCE_S: Final = 90.0
-"""How long a writer without a deadline waits for an owner: longer than any session lives on after its proxy, which for
-the reference's is a minute."""
+"""How long a write without a deadline waits for an owner: longer than any session's TTL, which is a minute in etcd."""
 
 MAX_WAITING: Final = 10_000
 """Writes that wait for owners; beyond it one fails at once."""
@@ -80,7 +79,7 @@ class LeasingTransport:
         self._session.start()
 
     def stop(self, done: Callable[[], None]) -> None:
-        """Gives up what is owned; `done` is called when the cluster knows, or cannot be told soon."""
+        """Release the owned keys. Calls `done` on confirmation, or after a timeout."""
         self._session.stop(done)
 
     def read(self, request: bytes) -> bytes | None:
@@ -89,7 +88,7 @@ class LeasingTransport:
         return None if key is None else self.ownership.read(key, self.now())
 
     def figures(self) -> dict[str, int]:
-        """The figures of this service."""
+        """The metrics of leasing."""
         return {
             "kvorum_grpc_proxy_leasing_keys": len(self.ownership),
             "kvorum_grpc_proxy_leasing_hits_total": self.ownership.hits,
@@ -209,7 +208,7 @@ class LeasingTransport:
 
 
 class _Write:
-    """A write that is tried until nobody else owns what it writes."""
+    """A write that is retried until no other session owns its keys."""
 
     def __init__(
         self,
@@ -334,7 +333,7 @@ class _Write:
 
 
 def _ignored(_code: int, _text: str, _reply: bytes) -> None:
-    """Whoever asked asks again."""
+    """The writer retries on a timer."""
 
 
 def _operation(path: str, message: bytes) -> RequestOp | None:

@@ -1,4 +1,4 @@
-"""Barriers: where processes wait for each other. Keys are those of the Go client."""
+"""Distributed barriers, with the same keys as the Go client's."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ from kvorum.ranges import end_of_prefix
 
 
 class AsyncBarrier:
-    """While somebody holds it, all who come wait."""
+    """A barrier, which blocks waiters while it is held."""
 
     def __init__(self, core: Core, name: Text) -> None:
         self._core = core
         self.name = to_bytes(name)
 
     async def hold(self, *, timeout: Timeout = ...) -> None:
-        """Let nobody pass. Raises Conflict if it is held already."""
+        """Block waiters. Raises Conflict if the barrier is already held."""
         txn = Txn([missing(self.name)], [Put(self.name, b"")], [Get(self.name)])
         done = txn.done(
             reply := await self._core.ask(api.TXN, txn.to_request(), timeout=timeout), reply.header.revision
         )
         if not done:
-            raise Conflict(f"the barrier {self.name!r} is held already", done[0])
+            raise Conflict(f"the barrier {self.name!r} is already held", done[0])
 
     async def release(self, *, timeout: Timeout = ...) -> None:
-        """Let all pass."""
+        """Unblock all waiters."""
         await self._core.ask(api.DELETE_RANGE, Delete(self.name).to_request(), timeout=timeout)
 
     async def wait(self) -> None:
-        """Return when nobody holds it."""
+        """Wait until the barrier is not held."""
         while True:
             reply = await self._core.ask(api.RANGE, rpc.RangeRequest(key=self.name))
             if not reply.kvs:
@@ -49,11 +49,11 @@ class AsyncBarrier:
 
 
 class AsyncDoubleBarrier:
-    """Lets `count` processes begin together, and end together."""
+    """A barrier that `count` processes enter together and leave together."""
 
     def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], name: Text, count: int) -> None:
         if count < 1:
-            raise ValueError("a barrier is for one process at least")
+            raise ValueError("a double barrier's count must be at least 1")
         self._core = core
         self._new_lease = new_lease
         self._lease: AsyncLease | None = None
@@ -62,7 +62,7 @@ class AsyncDoubleBarrier:
         self.name = to_bytes(name)
 
     async def enter(self) -> None:
-        """Return when all are here. Raises Refused when there are more than `count`."""
+        """Wait until all processes have entered. Raises Refused if there are more than `count`."""
         waiters = self.name + b"/waiters"
         ready = self.name + b"/ready"
         lease = self._lease = self._new_lease()
@@ -80,9 +80,9 @@ class AsyncDoubleBarrier:
             reply = await self._core.ask(api.RANGE, _by_age(waiters))
             place = [one.key for one in reply.kvs].index(key) if any(one.key == key for one in reply.kvs) else -1
             if place < 0:
-                raise LockLost("the lease ended while the others were waited for")
+                raise LockLost("the lease was lost while waiting for the other processes")
             if place >= self._count:
-                raise Refused("the barrier has all the processes that it is for", Code.FAILED_PRECONDITION)
+                raise Refused("the barrier is full", Code.FAILED_PRECONDITION)
             if place == self._count - 1:
                 await self._core.ask(api.PUT, rpc.PutRequest(key=ready))
             else:
@@ -106,11 +106,11 @@ class AsyncDoubleBarrier:
             put.start_revision = reply.header.revision + 1
 
     async def leave(self) -> None:
-        """Return when all have left."""
+        """Wait until all processes have left."""
         waiters = self.name + b"/waiters"
         lease = self._lease
         if lease is None or not self._key:
-            raise Refused("enter comes first", Code.FAILED_PRECONDITION)
+            raise Refused("leave() was called before enter()", Code.FAILED_PRECONDITION)
         gone = False
         while True:
             reply = await self._core.ask(api.RANGE, _by_age(waiters))
@@ -144,6 +144,6 @@ def _by_age(prefix: bytes) -> rpc.RangeRequest:
 
 
 async def _gone(core: Core, key: bytes, revision: int) -> None:
-    """Returns when the key has been deleted after a revision; or may have been: the caller looks again."""
+    """Wait until the key may have been deleted after a revision; the caller checks again."""
     request = rpc.WatchCreateRequest(key=key, start_revision=revision + 1, filters=[rpc.WatchCreateRequest.NOPUT])
     await first_event(core, NextEvent((request,)))

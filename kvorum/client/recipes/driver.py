@@ -1,4 +1,4 @@
-"""Carries the recipes of `recipes` out from outside the cluster: their requests, and their waits as watches."""
+"""Executes the lock and election recipes of `protocol.py` on the asyncio client, as requests and watches."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ _METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
 
 
 async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None) -> T:
-    """What the recipe returns. Raises LockTimeout when it is still waiting at `give_up_at` (monotonic clock), and
-    EtcdError; who calls tidies up."""
+    """Run a recipe and return its result. Raises EtcdError, and LockTimeout at `give_up_at` (monotonic clock). The
+    caller cleans up."""
     for step in (recipe := Stepper(steps)):
         if isinstance(step, NextEvent):
             try:
                 async with asyncio.timeout(None if give_up_at is None else give_up_at - time.monotonic()):
                     recipe.outcome = await first_event(core, step)
             except TimeoutError:
-                raise LockTimeout("somebody else holds it", Code.DEADLINE_EXCEEDED) from None
+                raise LockTimeout("timed out waiting for the current holder", Code.DEADLINE_EXCEEDED) from None
         elif not isinstance(step, Notify):
             try:
                 recipe.outcome = await insist(core, _METHODS[type(step)], step, give_up_at)
@@ -43,8 +43,7 @@ async def carry_out(core: Core, steps: Steps[T], give_up_at: float | None = None
 
 
 async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at: float | None = None) -> Any:
-    """The reply to a request of a recipe. One whose answer was lost is sent again: they are all guarded, so that it
-    does no harm to do one twice."""
+    """Send a recipe's request, with retries. These requests are guarded, and so idempotent."""
     while True:
         try:
             return await core.ask(method, request)
@@ -55,7 +54,7 @@ async def insist(core: Core, method: Method[Any, Any], request: Any, give_up_at:
 
 
 async def first_event(core: Core, want: NextEvent) -> rpc.WatchResponse:
-    """The first event at any of the watches, alone; none when history was compacted or rolled back."""
+    """The first event of any of the watches. The response is empty after a compaction or a rollback."""
     watches = [AsyncWatchReplies(core, request, seen=request.start_revision - 1) for request in want.watches]
     tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
     try:

@@ -1,4 +1,4 @@
-"""A prefix as a dictionary that keeps itself up to date: one read, then a watch."""
+"""A local cache of a key prefix, kept current by list and watch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PAGE: Final = 1000
 
 
 class AsyncLive(Mapping[Text, KeyValue]):
-    """All keys with a prefix, as they are a moment later: `cfg["cfg/mode"].text`. Read it while `async with` is open.
+    """A read-only mapping of a prefix, which a watch keeps current within `async with`: `cfg["cfg/mode"].text`.
 
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again.
     """
@@ -39,7 +39,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         self._reloads_reported = 0
         """A reload after a rollback is a change that does not raise the revision."""
         self.revision = 0
-        """It is as the store was at this revision, or later."""
+        """The mapping is at least as new as this revision."""
 
     # As a mapping. Keys go in as text or bytes, and come out as bytes.
 
@@ -64,7 +64,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         return self._items.copy().values()
 
     async def open(self) -> Self:
-        """Read everything once, and follow from there."""
+        """Read all keys and start the watch."""
         if self._task is None:
             self._error = None
             watch = await self._read()
@@ -72,8 +72,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
         return self
 
     async def changed(self, after: int | None = None) -> int:
-        """Wait for the next change; gives its revision. With `after` return at once if there was one since. Raises
-        EtcdError when it cannot go on, and Closed after `close`."""
+        """Wait for the next change, or one after revision `after`, and return its revision. Raises EtcdError if the
+        watch has failed, and Closed after `close`."""
         seen = self.revision if after is None else after
         reloads = self._reloads_reported if seen > self.revision else self._reloads
 
@@ -88,7 +88,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         return self.revision
 
     async def close(self) -> None:
-        """Follow no more; what is there stays as it is. Who waits for a change gets Closed."""
+        """Stop the watch. The mapping keeps its contents, and waiters get Closed."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -106,7 +106,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
         await self.close()
 
     async def _read(self) -> AsyncWatchReplies:
-        """Everything at one revision, and what follows it."""
+        """List all keys at one revision, and return the watch that follows it."""
         items: dict[bytes, KeyValue] = {}
         first, last = self._range
         revision = 0

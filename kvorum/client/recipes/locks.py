@@ -1,11 +1,10 @@
-"""Locks and elections: what is held under a name, by one at a time, in the order of asking.
+"""The client's distributed locks and leader elections, granted in FIFO order.
 
-Each has a lease of its own, so that two threads or tasks of a program are two to each other, and giving it up is ending
-the lease. Keys are those of the Go client: programs of both exclude each other.
+Each has its own lease, so threads and tasks of one program exclude each other, and a release is a revoke. The keys are
+the same as the Go client's, so programs that use either exclude each other.
 
-No lease can prove exclusion to others: a process that stood still may believe that it holds what it has lost. `fence`
-grows with every holder. Give it to what the lock protects, and let that refuse a lower one; in the store itself put
-`held` into the condition of the transaction.
+A paused process can believe that it holds a lock that it has lost. Pass `fence` to the protected resource as a fencing
+token, and guard transactions with `held`.
 """
 
 from __future__ import annotations
@@ -33,9 +32,9 @@ from kvorum.ranges import end_of_prefix
 
 
 class AsyncHold:
-    """Something that one holds at a time, or waits for. `async with` waits, and never runs its body without it.
+    """The base of locks and election terms. `async with` acquires it, and never runs its body without it.
 
-    If it is lost inside the body, the body is cancelled and LockLost raised.
+    If it is lost, the body is cancelled and LockLost is raised.
     """
 
     def __init__(
@@ -59,12 +58,12 @@ class AsyncHold:
 
     @property
     def lost(self) -> asyncio.Event:
-        """Set when it is lost: its lease expired, was revoked, or could not be renewed in time."""
+        """Set when its lease has expired, was revoked or was not renewed in time."""
         return self._lease.lost
 
     @property
     def locked(self) -> bool:
-        """Whether it is surely held."""
+        """Whether the caller holds it, and its lease cannot have expired."""
         return self._place is not None and self._lease.alive
 
     @property
@@ -74,34 +73,34 @@ class AsyncHold:
 
     @property
     def lease_id(self) -> int:
-        """The lease that it is held by. Raises LockError when it is not held."""
+        """The ID of the holder's lease. Raises LockError when it is not held."""
         return self._held_place().lease
 
     @property
     def header(self) -> rpc.ResponseHeader:
-        """Of the API's reply that made the key. Raises LockError when it is not held."""
+        """The header of the response that created the key. Raises LockError when it is not held."""
         return self._held_place().header
 
     @property
     def fence(self) -> int:
-        """A number that grows with every holder. Raises LockError when it is not held."""
+        """A fencing token, which increases with every holder. Raises LockError when it is not held."""
         return self._held_place().revision
 
     @property
     def held(self) -> Condition:
-        """For transactions: it is still held. Raises LockError when it is not."""
+        """A transaction condition: the caller is still the holder. Raises LockError when it is not held."""
         place = self._held_place()
         return Key(place.key).create_revision == place.revision
 
     def when_lost(self, listener: Callable[[], object]) -> None:
-        """Have it called once when it is lost, in the event loop."""
+        """Call `listener` once in the event loop when it is lost."""
         self._lease.when_lost(listener)
 
     async def acquire(self, *, wait: float | None = None) -> Self:
-        """Wait until it is held, or for `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost when its
-        lease ended meanwhile."""
+        """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
+        expires meanwhile."""
         if self._place is not None:
-            raise LockError(f"{self.name!r} is held already")
+            raise LockError(f"{self.name!r} is already held")
         limit_s = self._wait_s if wait is None else wait
         give_up_at = None if limit_s is None else time.monotonic() + limit_s
         self._lease = self._new_lease()
@@ -111,11 +110,11 @@ class AsyncHold:
         try:
             place = await waiting
             if not self._lease.alive:
-                raise LockLost(f"the lease of {self.name!r} ended while it was waited for")
+                raise LockLost(f"the lease of {self.name!r} was lost while waiting")
             self._place = place
         except asyncio.CancelledError:
             if self._lease.lost.is_set() and waiting.cancelled():
-                raise LockLost(f"the lease of {self.name!r} ended while it was waited for") from None
+                raise LockLost(f"the lease of {self.name!r} was lost while waiting") from None
             waiting.cancel()
             raise
         except ApiError as error:
@@ -127,8 +126,8 @@ class AsyncHold:
         return self
 
     async def release(self) -> None:
-        """Give it up: the next one has it at once, or, if no member can be reached, when the lease has ended. Raises
-        LockLost if it was lost before, and LockError if it was not held."""
+        """Release it to the next waiter; if no member is reachable, that happens when the lease expires. Raises
+        LockLost if it was already lost, and LockError if it was not held."""
         if self._place is None:
             raise LockError(f"{self.name!r} is not held")
         self._place = None
@@ -177,14 +176,14 @@ class AsyncHold:
 
 
 class AsyncLock(AsyncHold):
-    """A lock; see `AsyncHold`."""
+    """A distributed lock. `async with` acquires it. If it is lost, the body is cancelled and LockLost is raised."""
 
 
 class AsyncTerm(AsyncHold):
-    """The time in which the caller leads; see `AsyncHold`."""
+    """The caller's leadership in an election. `async with` waits for it; a loss cancels the body with LockLost."""
 
     async def announce(self, value: Text, *, timeout: Timeout = ...) -> None:
-        """Tell another value to those who observe the election. Raises NotLeader."""
+        """Publish a new value to the election's observers. Raises NotLeader."""
         place = self._held_place()
         txn = Txn([self.held], [Put(place.key, value, place.lease)])
         reply = await self._core.ask(api.TXN, txn.to_request(), timeout=timeout)
@@ -193,14 +192,14 @@ class AsyncTerm(AsyncHold):
 
 
 def lock(core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None) -> AsyncLock:
-    """One of a name, not yet held."""
+    """A lock that is not yet acquired."""
     return AsyncLock(core, new_lease, name, partial(protocol.acquire, to_bytes(name)), wait)
 
 
 def shared_lock(
     core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None, *, write: bool
 ) -> AsyncLock:
-    """One of a name that readers share, not yet held."""
+    """One side of a read-write lock, not yet acquired."""
 
     def take(lease: int) -> Steps[QueueEntry]:
         return protocol.acquire_shared(to_bytes(name), lease, time.time_ns(), write=write)
@@ -214,7 +213,7 @@ def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value:
 
 
 async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | None:
-    """Who leads now."""
+    """The current leader, or None."""
     prefix = to_bytes(name) + b"/"
     request = rpc.RangeRequest(
         key=prefix,
@@ -228,8 +227,7 @@ async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | N
 
 
 async def leaders(core: Core, name: Text) -> AsyncIterator[KeyValue]:
-    """The leader there is, then each new one or new value. The newest always comes; leaders who follow each other
-    quickly may be left out."""
+    """Yield the current leader, then each new leader or value. Short-lived leaders may be skipped."""
     for step in (recipe := protocol.Stepper(protocol.observe(to_bytes(name)))):
         if isinstance(step, protocol.Notify):
             yield values.key_value(step.reply.kv)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Everything under a prefix, then all that changes there: what a copy elsewhere is made from."""
+"""The source of a mirror: lists a prefix at one revision, then yields its changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvorum.pb import rpc_pb2 as rpc
 
 
 class AsyncMirror:
-    """A source to be copied. `revision` is how far the copy is: with it another mirror goes on where this one was."""
+    """A source for copying a prefix. `revision` is the copy's progress, from which another mirror can resume."""
 
     def __init__(self, core: Core, prefix: Text, revision: int) -> None:
         self._core = core
@@ -21,14 +21,14 @@ class AsyncMirror:
         self.revision = revision
 
     async def base(self) -> AsyncIterator[Page]:
-        """All keys, in pages, as they are at one revision."""
+        """Yield all keys at one revision, in pages."""
         async for page in pages(self._core, span(prefix=self._prefix), revision=self.revision):
             self.revision = page.revision
             yield page
 
     async def changes(self) -> AsyncIterator[Change]:
-        """What has changed after `revision`, without end. Raises Compacted when that is no longer known: then make the
-        copy anew, without what it has and the base does not."""
+        """Yield the changes after `revision`, forever. After Compacted, copy `base` again and delete the keys that it
+        lacks."""
         first, last = span(prefix=self._prefix)
         request = rpc.WatchCreateRequest(key=first, range_end=last, start_revision=self.revision + 1)
         async with AsyncWatch(self._core, request, seen=self.revision) as watch:

@@ -1,4 +1,4 @@
-"""Addresses of a service, as the Go client's naming package keeps them: gRPC programs of both find each other."""
+"""Service registration and discovery, compatible with the Go client's naming package."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from kvorum.pb import rpc_pb2 as rpc
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where one instance of a service listens."""
+    """The address of one instance of a service."""
 
     address: str
     metadata: Any = None
-    """What it says of itself, as JSON can hold it."""
+    """Any JSON value that the instance registered."""
 
 
 class Instances(dict[bytes, Address]):
@@ -44,7 +44,7 @@ class Instances(dict[bytes, Address]):
 
 
 class AsyncService:
-    """The instances of one service, by names of their own choice."""
+    """The registry of one service's instances."""
 
     def __init__(self, core: Core, name: Text) -> None:
         self._core = core
@@ -54,7 +54,7 @@ class AsyncService:
     async def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
     ) -> None:
-        """Tell where an instance listens; with a lease only while that lives."""
+        """Register an instance's address. With `lease`, it is removed when the lease expires."""
         if not address:
             raise InvalidRequest("an instance needs an address", Code.INVALID_ARGUMENT)
         value = json.dumps({"Op": 0, "Addr": address, "Metadata": metadata}, separators=(",", ":"))
@@ -62,16 +62,16 @@ class AsyncService:
         await self._core.ask(api.PUT, put.to_request(), timeout=timeout)
 
     async def remove(self, instance: Text, *, timeout: Timeout = ...) -> None:
-        """An instance is no longer there."""
+        """Deregister an instance."""
         request = rpc.DeleteRangeRequest(key=self._prefix + to_bytes(instance))
         await self._core.ask(api.DELETE_RANGE, request, timeout=timeout)
 
     async def instances(self, *, timeout: Timeout = ...) -> Instances:
-        """All there are, by name."""
+        """The registered instances, by name."""
         return Instances((await self._read(timeout))[0])
 
     async def watch(self) -> AsyncIterator[Instances]:
-        """All there are now, then again after each change."""
+        """Yield all instances now, and again after each change."""
         while True:
             found, revision = await self._read(...)
             yield Instances(found)
@@ -106,7 +106,7 @@ class AsyncService:
 
 
 def read(value: bytes) -> Address | None:
-    """What an instance has told; None for what is no such thing: it is passed over, as the Go client does."""
+    """Parse a registration. None for a malformed one, which is skipped, as in the Go client."""
     try:
         told = json.loads(value)
     except ValueError:

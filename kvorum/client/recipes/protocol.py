@@ -1,14 +1,14 @@
-"""Locks and elections: what the Go client's recipes ask of a cluster, in the same order and under the same keys.
+"""The lock and election algorithms without I/O, with the same requests and keys as the Go client.
 
-A recipe is a generator without I/O. It yields what it wants and is sent the answer:
+A recipe is a generator. It yields a step, and its driver sends the outcome:
 
-- a request of the API: its reply, or ApiError is thrown where the call failed;
-- `NextEvent`: a WatchResponse;
-- `Notify`: nothing; this is for whoever began the recipe.
+- for a request, the response, or it throws ApiError;
+- for `NextEvent`, a WatchResponse;
+- for `Notify`, None.
 
-To give a recipe up, throw ApiError in place of an event, or of a Tell that nobody hears; it then asks for what tidies
-up after it and raises the error. A request is always answered, so that a recipe knows what it has written.
-A member makes the request that follows an error with its own permissions, so it may only delete the caller's key.
+To cancel a recipe, throw ApiError at a `NextEvent` or `Notify`; it then yields its cleanup and raises the error. A
+request always gets its outcome, so that the recipe knows what it has written. A member sends the request that follows
+an error with its own permissions, so that request may only delete the caller's key.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import end_of_prefix
 
 SESSION_TTL_S: Final = 60
-"""Of the lease that a caller without one gets; nobody keeps it alive (LE2)."""
+"""The TTL of the lease granted for a caller without one. It is not kept alive (LE2)."""
 
 SESSION_EXPIRED: Final = Status(Code.UNKNOWN, "mutex: session is expired")
 NO_LEADER: Final = Status(Code.UNKNOWN, "election: no leader")
@@ -52,17 +52,16 @@ LEADER_MISSING: Final = Status(Code.UNKNOWN, '"leader" field must be provided')
 
 
 class NextEvent(NamedTuple):
-    """The first event at any of the watches, which all begin at one revision.
+    """A step that waits for the first event of any of the watches, which all start at one revision.
 
-    The answer holds this event alone, and its revision in the header; or none, when a compaction took what the watches
-    wanted.
+    The response has only that event, with its revision in the header; it has none after a compaction.
     """
 
     watches: tuple[WatchCreateRequest, ...]
 
 
 class Notify(NamedTuple):
-    """News for the caller."""
+    """A step that delivers a response to the recipe's caller."""
 
     reply: Message
 
@@ -92,7 +91,7 @@ class Stepper(Generic[T]):
 
 
 class QueueEntry(NamedTuple):
-    """A caller's place in the queue under a name: the order is that of the revisions at which keys were created."""
+    """A caller's key in the queue of a lock or election, which is ordered by create revision."""
 
     prefix: bytes
     key: bytes
@@ -105,7 +104,7 @@ class QueueEntry(NamedTuple):
 
 
 def lock(name: bytes, lease: int) -> Recipe:
-    """Tells a LockResponse once the lock is held (LE1-LE8)."""
+    """Delivers a LockResponse once the lock is held (LE1-LE8)."""
     place = yield from _enter(name, lease, b"")
     try:
         header = place.header if place.is_first else (yield from _wait(place, SESSION_EXPIRED))
@@ -117,9 +116,9 @@ def lock(name: bytes, lease: int) -> Recipe:
 
 
 def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[QueueEntry]:
-    """The caller's place under a name once it is the first: a lock, or with a value an election.
+    """Wait until the caller is first in the queue of a lock or, with a value, an election.
 
-    For who has a lease for this alone: to give it up, at any time, is to end the lease.
+    The lease must be dedicated to this, because the caller releases or cancels by revoking it.
     """
     place = yield from _enter(name, lease, value)
     if place.value != value:
@@ -146,7 +145,7 @@ def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps
             revision = reply.header.revision
             break
         (found,) = reply.responses[0].response_range.kvs
-        if found.lease == lease:  # asked twice, since the first answer was lost
+        if found.lease == lease:  # a retry: the first response was lost
             revision = found.create_revision
             break
         stamp += 1
@@ -165,13 +164,13 @@ def until_lost(place: QueueEntry) -> Recipe:
 
 
 def unlock(key: bytes) -> Recipe:
-    """Tells an UnlockResponse (LE11)."""
+    """Delivers an UnlockResponse (LE11)."""
     reply = yield DeleteRangeRequest(key=key)
     yield Notify(UnlockResponse(header=reply.header))
 
 
 def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
-    """Tells a CampaignResponse once the caller leads (LE13-LE15)."""
+    """Delivers a CampaignResponse once the caller leads (LE13-LE15)."""
     place = yield from _enter(name, lease, value)
     leader = LeaderKey(name=name, key=place.key, rev=place.revision, lease=place.lease)
     try:
@@ -187,7 +186,7 @@ def campaign(name: bytes, lease: int, value: bytes) -> Recipe:
 
 
 def proclaim(leader: LeaderKey | None, value: bytes) -> Recipe:
-    """Tells a ProclaimResponse when the caller still leads and has another value (LE17, LE19)."""
+    """Updates the value and delivers a ProclaimResponse, if the caller still leads (LE17, LE19)."""
     if leader is None:
         raise ApiError(LEADER_MISSING)
     if not leader.lease:
@@ -198,7 +197,7 @@ def proclaim(leader: LeaderKey | None, value: bytes) -> Recipe:
 
 
 def resign(leader: LeaderKey | None) -> Recipe:
-    """Tells a ResignResponse, whether or not the caller led (LE18, LE19)."""
+    """Delivers a ResignResponse, whether or not the caller led (LE18, LE19)."""
     if leader is None:
         raise ApiError(LEADER_MISSING)
     reply = yield _if_still(leader.key, leader.rev, _delete(leader.key))
@@ -206,7 +205,7 @@ def resign(leader: LeaderKey | None) -> Recipe:
 
 
 def leader_of(name: bytes) -> Recipe:
-    """Tells a LeaderResponse (LE16)."""
+    """Delivers a LeaderResponse (LE16)."""
     reply = yield _oldest(name + b"/")
     if not reply.kvs:
         raise ApiError(NO_LEADER)
@@ -214,10 +213,7 @@ def leader_of(name: bytes) -> Recipe:
 
 
 def observe(name: bytes) -> Recipe:
-    """Tells a LeaderResponse for the leader there is, and for each new leader or value, without end (LE20).
-
-    The newest is always told. Leaders who follow each other quickly may be left out.
-    """
+    """Delivers the current leader, then each new leader or value. Short-lived leaders may be skipped (LE20)."""
     prefix = name + b"/"
     while True:
         reply = yield _oldest(prefix)
@@ -251,7 +247,7 @@ def _session(lease: int) -> Steps[int]:
 
 
 def _enter(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
-    """Takes a place, or finds the one that the lease has already."""
+    """Join the queue, or find the lease's existing entry."""
     lease = yield from _session(lease)
     prefix = name + b"/"
     key = prefix + b"%x" % lease
@@ -308,7 +304,7 @@ def _wait(place: QueueEntry, lost: Status, among: bytes | None = None) -> Steps[
 
 
 def _leave(place: QueueEntry) -> Recipe:
-    """Gives the place back. Where that fails its lease will end it, and the caller hears why it had to leave."""
+    """Leave the queue. If that fails, the key expires with its lease, and the caller gets the original error."""
     with suppress(ApiError):
         yield _if_still(place.key, place.revision, _delete(place.key))
 

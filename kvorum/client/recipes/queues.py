@@ -1,4 +1,4 @@
-"""Queues that any number of processes fill and empty. Keys are those of the Go client."""
+"""Distributed FIFO and priority queues, with the same keys as the Go client's."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ HIGHEST_PRIORITY = 65535
 
 
 class AsyncQueue:
-    """First in, first out. An item is given to one taker, and is gone from the queue then."""
+    """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
     _order = rpc.RangeRequest.MOD
 
@@ -64,7 +64,7 @@ class AsyncQueue:
                 return item
 
     async def _try_take(self, deadline: Deadline) -> tuple[bytes | None, int]:
-        """(item, revision at which there was none); neither if somebody else was faster."""
+        """The item, or the revision at which the queue was empty; neither if another consumer was faster."""
         first = rpc.RangeRequest(
             key=self._prefix,
             range_end=end_of_prefix(self._prefix),
@@ -82,7 +82,7 @@ class AsyncQueue:
 
 
 class AsyncPriorityQueue(AsyncQueue):
-    """The lowest number first; of one number, first in, first out."""
+    """A queue that yields the lowest priority number first, and is FIFO within one priority."""
 
     _order = rpc.RangeRequest.KEY
 

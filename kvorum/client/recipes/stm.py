@@ -1,7 +1,7 @@
-"""Transactions written as functions (software transactional memory), with the four levels of the Go client.
+"""Software transactional memory: transactions written as functions, with the Go client's four isolation levels.
 
-The function reads and writes through a handle. Its writes are kept back and sent in one transaction at the end, guarded
-by what it has read; on a conflict it runs again. So it must have no effects but through the handle.
+The function reads and writes through a handle. Its writes are buffered and committed in one transaction, guarded by its
+reads. It is retried after a conflict, so it must have no other side effects.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PAUSE_MAX_S: Final = 0.1
 
 
 class AsyncAttempt:
-    """One run of the function: what it reads and writes with."""
+    """The handle through which one attempt of an `atomic` function reads and writes."""
 
     def __init__(self, core: Core, level: Level, known: dict[bytes, KeyValue | None], revision: int) -> None:
         self._core = core
@@ -47,7 +47,7 @@ class AsyncAttempt:
         self._revision = revision
 
     async def get(self, key: Text) -> bytes | None:
-        """The value of a key, with the writes of this run; None if it does not exist."""
+        """The value of a key, including this attempt's writes; None if it does not exist."""
         name = to_bytes(key)
         written = self._writes.get(name)
         if written is not None:
@@ -61,7 +61,7 @@ class AsyncAttempt:
         return value.decode() if value is not None else None
 
     async def item(self, key: Text) -> KeyValue | None:
-        """A key as the store has it, without the writes of this run."""
+        """The stored key, without this attempt's writes."""
         name = to_bytes(key)
         if name not in self._read:
             if name in self._known:
@@ -71,11 +71,11 @@ class AsyncAttempt:
         return self._read[name]
 
     def put(self, key: Text, value: Text, *, lease: int = 0) -> None:
-        """Write a key at the end."""
+        """Write a key at the commit."""
         self._writes[to_bytes(key)] = Put(key, value, lease)
 
     def delete(self, key: Text) -> None:
-        """Delete a key at the end."""
+        """Delete a key at the commit."""
         self._writes[to_bytes(key)] = Delete(key)
 
     async def _fetch(self, key: bytes) -> KeyValue | None:
@@ -99,7 +99,8 @@ class AsyncAttempt:
         return conditions
 
     async def commit(self) -> tuple[dict[bytes, KeyValue | None], int] | None:
-        """None when it is done; else what the keys that it read are now, and the revision of that."""
+        """Commit the writes. After a conflict, return the current state of the keys that were read, and its
+        revision."""
         conditions = self._conditions()
         if not self._writes and (not conditions or self._level in ("snapshot", "serializable")):
             return None  # all it read was of one revision
@@ -120,7 +121,7 @@ class AsyncAttempt:
 
 
 class Attempts:
-    """The runs of one transaction, each of which knows what the one before has found."""
+    """The attempts of one transaction. Each starts with the keys that the previous one read."""
 
     def __init__(self, core: Core, level: Level) -> None:
         self._core = core
@@ -152,7 +153,7 @@ class Attempts:
 def atomic(
     core: Core, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], level: Level
 ) -> Callable[P, Coroutine[Any, Any, T]]:
-    """The function as one that does all or nothing."""
+    """Wrap the function in a transaction that is retried after conflicts."""
 
     @wraps(function)
     async def run(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -23,7 +23,7 @@ def discover(domain: str, suffix: str, insecure: bool, services: Services, log: 
     if not insecure:
         left_out = [url for url in found if not url.startswith("https:")]
         if left_out:
-            log.warn("endpoints without TLS are left out; see --insecure-discovery", endpoints=left_out)
+            log.warn("ignored endpoints without TLS; see --insecure-discovery", endpoints=left_out)
         found = [url for url in found if url.startswith("https:")]
     if not found:
         raise StartFailed("etcdclient: no available endpoints")

@@ -1,4 +1,4 @@
-"""Takes the endpoints from the cluster's own list of members (--endpoints-auto-sync-interval)."""
+"""Periodically replaces a transport's endpoints with the members' client URLs (--endpoints-auto-sync-interval)."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ REQUEST: Final = MemberListRequest(linearizable=True).SerializeToString()
 
 
 def endpoints_of(members: Sequence[Member]) -> tuple[Endpoint, ...]:
-    """The client URLs of the members that serve clients: those that have started and are no learners."""
+    """The client URLs of the voters that have started."""
     urls = [url for member in members if member.name and not member.isLearner for url in member.clientURLs]
     found: dict[Endpoint, None] = {}
     for url in urls:
         try:
             found[parse_endpoint(url)] = None
         except ValueError:
-            continue  # advertised by somebody's mistake: nobody can connect to it
+            continue  # a malformed advertised URL
     return tuple(found)
 
 
 class EndpointSync:
-    """Asks each `interval_s`. A list that cannot be had, or is empty, changes nothing."""
+    """Lists the members every `interval_s`. An error or an empty list changes nothing."""
 
     def __init__(self, upstream: Upstream, interval_s: float, logger: Log) -> None:
         self._upstream = upstream
@@ -57,5 +57,5 @@ class EndpointSync:
             return
         endpoints = endpoints_of(response.members)
         if endpoints and set(endpoints) != set(self._upstream.endpoints.all):
-            self._logger.info("endpoints follow the members", endpoints=[one.address for one in endpoints])
+            self._logger.info("synced endpoints with the member list", endpoints=[one.address for one in endpoints])
             self._upstream.replace(endpoints)

@@ -1,7 +1,7 @@
-"""Which endpoint is in use, as a pure core: one chosen at random, kept while it serves, left when it does not.
+"""Endpoint parsing, and the pure core of endpoint selection and failover.
 
-All clients choose by chance, so that the members share their clients; a choice is kept, since every change of endpoint
-makes streams begin again.
+Clients choose at random, which spreads them over the members. They keep a healthy endpoint, since each switch restarts
+their streams.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ from kvorum.urls import split_host_port
 
 
 class Health(Enum):
-    """What is known of an endpoint."""
+    """An endpoint's last known health."""
 
     UNKNOWN = "unknown"
     UP = "up"
@@ -23,11 +23,11 @@ class Health(Enum):
 
 
 class Endpoint(NamedTuple):
-    """Where a member listens: `host:port`, or `unix:PATH`."""
+    """A member's address: `host:port`, or `unix:PATH`."""
 
     address: str
     secure: bool | None
-    """As the URL's scheme says; None when it has none: then the client's own settings say."""
+    """Whether the URL's scheme requires TLS; None without a scheme, where the client's settings decide."""
 
 
 DEFAULT_PORT: Final = "2379"
@@ -90,11 +90,11 @@ class Endpoints:
 
     @property
     def serving(self) -> bool:
-        """Whether nothing speaks against the endpoint in use."""
+        """Whether the current endpoint has no known problem."""
         return self._health[self.current] in (Health.UP, Health.UNKNOWN)
 
     def on_up(self, endpoint: Endpoint) -> bool:
-        """It serves: it has answered a probe. It takes the place of one that does not."""
+        """The endpoint passed a probe. It replaces an unhealthy current one."""
         if endpoint not in self._health:
             return False
         self._health[endpoint] = Health.UP
@@ -103,8 +103,8 @@ class Endpoints:
         return False
 
     def on_sick(self, endpoint: Endpoint) -> bool:
-        """It does not serve just now. It is left only for one that does: the next that answers a probe, since before
-        that the whole cluster may be without a leader, and moving about would help nobody."""
+        """The endpoint cannot serve now. The client leaves it only once another passes a probe, because the whole
+        cluster may be without a leader."""
         if self._health.get(endpoint) not in (None, Health.DOWN):
             self._health[endpoint] = Health.SICK
         return False

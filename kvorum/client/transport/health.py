@@ -1,11 +1,8 @@
-"""Asks each endpoint now and then whether it serves, so that nobody's call has to find out.
+"""Health checks of a transport's endpoints: periodic probes, and detection of a hung or partitioned member.
 
-A probe is a linearizable read of one key: only a member that has a leader and keeps up can answer it in time.
-
-Notices that the endpoint in use has fallen silent, though its connection stands: a stopped process, a cut wire.
-
-Nobody is asked while answers come. When calls are under way and none has been answered for a while, every endpoint gets
-one small read; if the one in use does not answer that in time, and another does, calls and streams go there.
+A probe is a linearizable read of one key, which only a member that has a leader and keeps up serves in time. The
+failure detector sends none while responses arrive. When calls are in flight without any response for a while, it probes
+all endpoints, and fails over if the current one does not respond but another does.
 """
 
 from __future__ import annotations
@@ -30,8 +27,8 @@ _SILENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
 
 
 def serves(code: int, text: str) -> bool:
-    """Whether an answer shows a member that serves: one that refuses us (auth) does, a learner does not. One whose
-    leader has changed while it was asked has a leader again."""
+    """Whether a probe's status shows a healthy member. An authentication error or a leader change does; a learner's
+    rejection does not."""
     if text == errors.LEADER_CHANGED.message:
         return True
     return code not in _SILENT and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
@@ -69,27 +66,27 @@ class HealthProber:
 
 
 SILENCE_S: Final = 1.0
-"""Calls under way and no answer for so long: time to ask."""
+"""Endpoints are probed after this long with calls in flight and no response."""
 
 LOOK_S: Final = SILENCE_S / 4
-"""So often, while calls are under way."""
+"""The interval of that check."""
 
 ANSWER_S: Final = 1.0
-"""What a member has to answer a small read."""
+"""The timeout of those probes."""
 
 
 class FailureDetector:
-    """Watches over one upstream while something is under way: `with silence` around each call."""
+    """Detects an unresponsive endpoint while calls are in flight. Use it as a context manager around each call."""
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
         self._loop = asyncio.get_running_loop()
         self.in_flight = 0
         self.answered = True
-        """Whether a call has ended since the last look, or none was under way then."""
+        """Whether a call has completed since the last check, or none was in flight then."""
         self._answered_at = 0.0
         self.timer: asyncio.TimerHandle | None = None
-        """Of the next look."""
+        """Of the next check."""
         self._asked: set[Endpoint] = set()
         self._serving: dict[Endpoint, bool] = {}
         self._closed = False
@@ -105,7 +102,7 @@ class FailureDetector:
         self.answered = True
 
     def look_soon(self) -> None:
-        """There is something under way."""
+        """Schedule the next check."""
         if not self._closed:
             self.timer = self._loop.call_later(LOOK_S, self._look)
 
@@ -140,6 +137,6 @@ class FailureDetector:
         self._serving[endpoint] = serves(code, text)
         if self._asked or self._closed:
             return
-        # The silent ones first: only then does one that serves take the place of the one in use.
+        # Unresponsive endpoints first: only then does a healthy one replace the current one.
         for one, serving in sorted(self._serving.items(), key=lambda item: item[1]):
             self._upstream.on_probe(one, serving)

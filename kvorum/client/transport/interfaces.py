@@ -1,4 +1,4 @@
-"""The way to the cluster, as services see it: an `Upstream`, or what stands before one and looks at what passes."""
+"""The transport interfaces that `Upstream` implements, as do its caching and leasing wrappers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class UnaryTransport(Protocol):
 
 
 class Stream(Protocol):
-    """All that some use of a client stream."""
+    """The minimal interface of a client stream."""
 
     def send(self, message: bytes, /) -> None:
         """One message."""
@@ -37,7 +37,7 @@ class Stream(Protocol):
 
 
 class BasicTransport(UnaryTransport, Protocol):
-    """`UnaryTransport`, and streams of which no more is used than that."""
+    """A `UnaryTransport` that also opens a minimal `Stream`."""
 
     def open(self, path: str, handler: CallHandler, metadata: Fields | None = None, /) -> Stream:
         """A stream to the endpoint in use; see `Transport`."""

@@ -1,4 +1,4 @@
-"""Replies that are read here. What is only passed on is read by who asked."""
+"""Parses a transport's unary responses, and turns a malformed one into a gRPC error."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ M = TypeVar("M", bound=Message)
 
 
 def unreadable(error: Exception) -> Status:
-    """What a call ends with whose reply is no message of the API."""
+    """The status for a response that cannot be parsed."""
     return Status(Code.INTERNAL, f"grpc: error unmarshalling response: {error}")
 
 
 def read_as(kind: type[M], done: Callable[[int, str, M], None]) -> UnaryDone:
-    """What takes the answer to a call for `done`, which gets (code, text, reply), the reply empty for a failure. One
-    that cannot be read is a failure too, so a member that sends such harms nobody but who asked it."""
+    """A callback that parses the response and calls `done(code, text, response)`. After an error, including a parse
+    error, the response is empty."""
 
     def read(code: int, text: str, message: bytes) -> None:
         reply = kind()

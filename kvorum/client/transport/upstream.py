@@ -1,8 +1,7 @@
-"""Calls to the members of the cluster, through the endpoint in use; the one way out of a process.
+"""The transport of clients and proxies to a cluster: sends calls to the current endpoint, and fails over.
 
-A call that surely never left is sent again at the next endpoint, and so is a read, which may be answered twice;
-what else was under way when an endpoint was lost ends with UNAVAILABLE, since only its caller knows whether it may be
-done twice (PX28).
+Reads, and calls that were certainly not sent, are retried at the next endpoint. Other calls in flight at a lost
+endpoint fail with UNAVAILABLE, since only the caller knows whether they are idempotent (PX28).
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from kvorum.wire.limits import ClientLimits
 from kvorum.wire.log import Log
 
 PATIENCE_S: Final = 7.0
-"""How long a call without an answer is tried again: as long as a member waits for its cluster (P12)."""
+"""How long a call is retried: a member's request timeout (P12)."""
 
 LOG_AGAIN_S: Final = 10.0
-"""Between two lines that say of one endpoint, with the same reason, that it cannot be reached."""
+"""The minimum interval between identical warnings about an unreachable endpoint."""
 
 RETIRE_S: Final = 5.0
 """How long calls may go on at an endpoint that has left the cluster."""
@@ -47,7 +46,7 @@ class DialOptions(NamedTuple):
 
 
 class PendingCall(UnaryClientCall):
-    """A unary call under way."""
+    """A unary call in flight."""
 
     __slots__ = ("answers", "channel", "give_up_at", "pinned", "upstream")
 
@@ -66,11 +65,10 @@ class PendingCall(UnaryClientCall):
 
 
 class AwaitableCall(PendingCall):
-    """A unary call that a coroutine waits for: `await ticket` returns when it has ended, and `code` and `text` say how.
+    """An awaitable unary call. Afterwards `code` and `text` hold its status.
 
-    To tasks it is a future. One of asyncio's own would have the loop take another turn between the answer and the
-    task's next step, and make two more objects: a fifth of what a call costs, and a third of the time that a lone one
-    takes.
+    It acts as a future. An asyncio.Future would cost another event loop iteration and two more objects: a fifth of a
+    call's CPU, and a third of a single call's latency.
     """
 
     __slots__ = ("_asyncio_future_blocking", "_cancelled", "_context", "_wake", "code", "text")
@@ -106,10 +104,10 @@ class AwaitableCall(PendingCall):
             self.upstream.loop.call_soon(self.go_on)
 
     def go_on(self) -> None:
-        """Have the task take its next step. Not within another task."""
+        """Resume the waiting task. Must not be called from another task."""
         self._context.run(self._wake, self)
 
-    # What tasks do with a future.
+    # The future protocol.
 
     def __await__(self) -> Generator[AwaitableCall, None, None]:
         self._asyncio_future_blocking = True
@@ -180,7 +178,7 @@ class Upstream:
 
     @property
     def connected(self) -> bool:
-        """Whether calls can leave at once."""
+        """Whether calls can be sent immediately."""
         return self._channel.connected
 
     @property
@@ -254,7 +252,7 @@ class Upstream:
         if self._closing:
             await asyncio.wait(self._closing)
 
-    # For those who know more of the endpoints.
+    # For health checks and endpoint sync.
 
     def channel(self, endpoint: Endpoint) -> Channel:
         """The channel to an endpoint; made when first asked for."""
@@ -284,17 +282,16 @@ class Upstream:
         before = self.endpoints.current
         if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_sick(endpoint):
             self._moved()
-            # What is under way there would wait for long, and its streams would stand still: all begin again here.
-            self.channel(before).drop("it does not serve any more")
+            # Its calls and streams would hang, so they restart at the new endpoint.
+            self.channel(before).drop("the endpoint is unhealthy")
 
     def avoid(self, endpoint: Endpoint) -> None:
-        """It has shown that it does not serve: calls go elsewhere if there is another. What is under way there may go
-        on."""
+        """Send new calls to another endpoint, if there is one. Calls in flight continue."""
         if not self._closed and self.endpoints.on_down(endpoint):
             self._moved()
 
     def trouble(self, endpoint: Endpoint) -> str:
-        """Why it could not be reached when that was last tried, or nothing."""
+        """The endpoint's last connection error, or an empty string."""
         return self._said.get(endpoint, ("", 0.0))[0]
 
     def endpoint_of(self, channel: Channel) -> Endpoint | None:
@@ -302,8 +299,7 @@ class Upstream:
         return self._endpoint_of.get(channel)
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
-        """The cluster has these endpoints now. Calls under way at others may end there for a while; then they, and the
-        streams, end with UNAVAILABLE, and begin again elsewhere."""
+        """Replace the endpoints. After a grace period, calls and streams at removed ones fail with UNAVAILABLE."""
         if self._closed:
             return
         if self.endpoints.replace(endpoints):
@@ -314,7 +310,7 @@ class Upstream:
             self._said.pop(endpoint, None)
             self._retiring[channel] = self.loop.call_later(RETIRE_S, self._retired, channel)
 
-    # Within.
+    # Internals.
 
     def _launch(self, ticket: PendingCall, endpoint: Endpoint | None, now: float) -> None:
         ticket.upstream = self
@@ -329,7 +325,7 @@ class Upstream:
         if self._closed or ticket.pinned:
             return False
         if ticket.head is not None:
-            # The member itself said so: another may know better, and each is asked once.
+            # The member returned this error. Each other member is tried once.
             ticket.answers += 1
             if ticket.path not in IDEMPOTENT or ticket.answers >= len(self.endpoints.all):
                 return False
@@ -388,7 +384,7 @@ class Upstream:
 
     def _retired(self, channel: Channel) -> None:
         del self._retiring[channel]
-        channel.drop("it has left the cluster")
+        channel.drop("the member has left the cluster")
         self._close_channel(channel)
 
     def _close_channel(self, channel: Channel) -> None:
@@ -404,4 +400,4 @@ def encode(metadata: GivenMetadata | None) -> Fields:
 
 
 def _untold(_code: int, _text: str, _message: bytes) -> None:
-    """Who waits for a call looks at it."""
+    """The waiter reads the result from the call."""
