@@ -115,7 +115,9 @@ class Txn:
         """The protobuf message. Raises TypeError for an invalid condition or operation."""
         for condition in self.when:
             if not isinstance(condition, Condition):
-                raise TypeError(f"a condition must be built with Key, missing or exists, not {type(condition).__name__}")
+                raise TypeError(
+                    f"a condition must be built with Key, missing or exists, not {type(condition).__name__}"
+                )
         for operation in (*self.then, *self.other):
             if not hasattr(operation, "to_message"):
                 raise TypeError(f"an operation must be Put, Get, Delete or Txn, not {type(operation).__name__}")

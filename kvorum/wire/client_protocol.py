@@ -49,7 +49,7 @@ class ClientProtocol(asyncio.Protocol):
         ended: list[Any] = []
         connection.ended = ended
         try:
-            connection.receive(data, self._loop.time())
+            connection.receive(bytes(data), self._loop.time())  # Windows' default loop passes a bytearray
         finally:
             connection.ended = None
         if connection.ready and not self.became_ready.done():

@@ -33,6 +33,20 @@ def write_to_file(descriptor, data, write=os.write):
     return write(descriptor, data)
 
 
+async def connect_like_proactor(loop, factory, *arguments, **options):
+    protocol = factory()
+
+    class Adapter:
+        def __getattr__(self, name):
+            return getattr(protocol, name)
+
+        def data_received(self, data):
+            protocol.data_received(bytearray(data))
+
+    transport, _ = await asyncio.BaseEventLoop.create_connection(loop, Adapter, *arguments, **options)
+    return transport, protocol
+
+
 def imitate(platform):
     for name in PRELOADED.split():
         import_module(name)
@@ -46,6 +60,7 @@ def imitate(platform):
     if is_windows:
         sys.modules.update(dict.fromkeys(["termios", "tty", "fcntl", "resource", "pwd", "grp"]))
         os.write = write_to_file
+        asyncio.SelectorEventLoop.create_connection = connect_like_proactor
         for name in ("add_signal_handler", "remove_signal_handler", "create_unix_connection"):
             setattr(asyncio.SelectorEventLoop, name, unsupported)
     sys.platform = platform
