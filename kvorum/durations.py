@@ -1,4 +1,4 @@
-"""Durations as users write them and as Go writes them: `1h15m30.918s`."""
+"""Parses and formats Go durations, such as `1h15m30.918s`."""
 
 import math
 import re

@@ -53,7 +53,7 @@ CODE_NAMES: Final[Mapping[int, str]] = {
 
 
 class Status(NamedTuple):
-    """What a failed call ends with: a gRPC code and its message."""
+    """The gRPC code and message of a failed call."""
 
     code: int
     message: str

@@ -1,4 +1,4 @@
-"""Ranges of keys as the API gives them, (key, range_end): no end is one key, one zero byte no end at all (P8)."""
+"""Helpers for key ranges (key, range_end): an empty end means one key, and a zero byte no upper bound (P8)."""
 
 from typing import Final
 

@@ -1,11 +1,11 @@
-"""What cores ask of an event loop, so that tests can be the loop."""
+"""The timer interface that pure cores take instead of an event loop, so that tests can control time."""
 
 from collections.abc import Callable
 from typing import Protocol
 
 
 class Timer(Protocol):
-    """What `call_later` gives."""
+    """The handle that `call_later` returns."""
 
     def cancel(self) -> object:
         """The callback will not come."""

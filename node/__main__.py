@@ -1,4 +1,4 @@
-"""The command `kvorum`: reads the settings, takes the data directory and the ports, and runs the supervisor."""
+"""The `kvorum` command: parses the settings, locks the data directory, binds the ports and runs the supervisor."""
 
 import gc
 import os
@@ -45,17 +45,17 @@ EXIT_FAILED: Final = 1
 STORE_PACKAGE: Final = "rocksdict"
 
 TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc")
-"""Those of the extra `tracing`."""
+"""The packages of the `tracing` extra."""
 
 
 def main() -> NoReturn:
-    """Run a member with the process's arguments and environment; end as the process should end."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)  # until the supervisor takes signals, a Ctrl-C needs no traceback
+    """Runs a member with this process's arguments and environment, then exits."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback on Ctrl-C before the supervisor handles signals
     end(run(sys.argv, os.environ))
 
 
 def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., Supervisor] = Supervisor) -> ExitStatus:
-    """Run a member until it ends. Tests give another `supervisor`: the class with other limits and children."""
+    """Runs a member until it stops. Tests pass a `supervisor` with different limits and children."""
     parsed = parse(argv, environ, lambda path: Path(path).read_bytes())
     if isinstance(parsed, Exit):
         sys.stdout.write(parsed.stdout)
@@ -67,7 +67,7 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
     try:
         log = Logger.open(config.log)
     except OSError as error:
-        failed = Note(Level.WARN, "failed to verify flags", {"error": f"cannot open the log: {error}"})
+        failed = Note(Level.WARN, "failed to verify flags", {"error": f"cannot open the log output: {error}"})
         _write_notes(LogSettings(), (failed,))
         return ExitStatus(None, EXIT_FAILED)
     for note in parsed.notes:
@@ -81,7 +81,7 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
 
 
 def end(ending: ExitStatus) -> NoReturn:
-    """End this process: with the exit code, or by the signal that stopped the member, except as pid 1 (S49)."""
+    """Exits with the exit code or, except as pid 1, by the signal that stopped the member (S49)."""
     if ending.signal is not None:
         die_by(ending.signal)
     sys.exit(ending.code)
@@ -96,7 +96,7 @@ def _run_member(
     try:
         tls.prepare(config, log)
         if config.auth_tokens.kind is TokenKind.JWT:
-            from kvorum.node.front.auth.jwt_tokens import check_keys  # its library is large, and few have use for it
+            from kvorum.node.front.auth.jwt_tokens import check_keys  # lazy: slow to import and rarely needed
 
             check_keys(config.auth_tokens, log)
         bound = listeners.bind(listeners.wanted(config), config.socket_reuse_port)
@@ -118,7 +118,7 @@ def _run_member(
 
 
 def _check_packages(config: Config) -> None:
-    """What does not come with kvorum for every Python, or for all settings, is there. Raises StartFailed."""
+    """Checks that the optional packages that these settings need are installed. Raises StartFailed."""
     if not _is_installed(STORE_PACKAGE):
         raise StartFailed(missing(STORE_PACKAGE))
     if config.tracing is not None and not all(map(_is_installed, TRACING_PACKAGES)):
@@ -128,7 +128,7 @@ def _check_packages(config: Config) -> None:
 def _is_installed(package: str) -> bool:
     try:
         return find_spec(package) is not None
-    except ModuleNotFoundError:  # nor what it belongs to
+    except ModuleNotFoundError:  # the parent package is missing too
         return False
 
 
@@ -160,12 +160,12 @@ def _discover(config: Config, log: Logger) -> Members:
 def _ask(config: Config, log: Logger, urls: Sequence[str], patience: RemoteOptions) -> RemoteCluster | None:
     if not urls:
         return None
-    from kvorum.node.start import remote_http  # its library is large, and most starts need none of it
+    from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
     try:
         return remote_http.ask(urls, config.peer_tls, patience.timeout_s, log, patience.silence)
     except OSError as error:
-        raise StartFailed(f"cannot use the files of TLS between members: {error}") from None
+        raise StartFailed(f"cannot load the peer TLS files: {error}") from None
 
 
 def _log_start(config: Config, identity: MemberIdentity, log: Logger) -> None:

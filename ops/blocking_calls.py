@@ -20,7 +20,7 @@ SOURCES: Final = (
 IN_LOOP: Final = ("snapshot",)
 """Calls that do more than ask."""
 
-HEAD: Final = '''"""Calls for those who block; written by ops/blocking_calls.py."""
+HEAD: Final = '''"""The blocking client's unary methods, generated from the asyncio ones by ops/blocking_calls.py."""
 
 from __future__ import annotations
 

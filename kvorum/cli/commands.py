@@ -1,7 +1,6 @@
-"""Commands in a tree, found and refused as Go's tools do it (its package cobra), and their pages of help.
+"""The command tree of the command-line tools: lookup, errors and exit codes as in Go's cobra.
 
-A command names the function that runs it by its place, "package.module:function", so that a call imports only what it
-needs.
+A command names its function as "package.module:function", so that a run imports only what it needs.
 """
 
 from __future__ import annotations
@@ -24,8 +23,8 @@ COMPLETE: Final = "__complete"
 
 
 class CommandFailed(Exception):
-    """Ends a command with `Error: TEXT`, if there is one, and an exit code. A hint is a line of its own: scripts know
-    the texts."""
+    """Exits with a code, after printing `Error: TEXT` if there is one. A hint gets its own line, since scripts match
+    the text."""
 
     def __init__(self, text: str, code: int = EXIT_FAILED, hint: str = "") -> None:
         super().__init__(text)
@@ -41,7 +40,7 @@ class Command(NamedTuple):
     help: str
     """One line."""
     run: str = ""
-    """What runs it: `package.module:function`, given a `Invocation`; empty for a group."""
+    """`package.module:function`, which takes an `Invocation`; empty for a group."""
     arguments: str = ""
     flags: tuple[Flag, ...] = ()
     """With those of a group, its commands have them too."""
@@ -49,12 +48,12 @@ class Command(NamedTuple):
     more: str = ""
     """Further help."""
     formats: tuple[str, ...] = ()
-    """What --write-out may ask of it; empty when it does not look at it."""
+    """The supported values of --write-out; empty if the command ignores that flag."""
     hidden: bool = False
 
 
 class Invocation(NamedTuple):
-    """A command line as it was understood."""
+    """A parsed command line."""
 
     path: tuple[Command, ...]
     """From the root to the command."""
@@ -139,7 +138,7 @@ def unknown_text(root: Command, word: str) -> str:
 
 
 def _distance(one: str, other: str) -> int:
-    """How many letters must be changed, put in or left out to make one word the other."""
+    """The edit distance."""
     row = list(range(len(other) + 1))
     for number, letter in enumerate(one, 1):
         corner, row[0] = row[0], number
@@ -169,7 +168,7 @@ def handler(command: Command) -> Callable[[Invocation], int | None]:
 
 
 def run(root: Command, arguments: Sequence[str]) -> int:
-    """Run a command line; the exit code. What it has to say against it goes to standard error."""
+    """Run a command line and return the exit code. Errors go to stderr."""
     if arguments[:1] == [COMPLETE]:
         from kvorum.cli.completion import complete
 
@@ -222,16 +221,16 @@ def say(text: str, code: int) -> int:
 
 
 def main(root: Command, run_it: Callable[[Command, Sequence[str]], int] = run) -> None:
-    """Run the process's command line, and end the process: without the interpreter's tidying up, which takes longer
-    than many a command."""
+    """Run the process's command line and exit, skipping the interpreter's cleanup, which is slower than many
+    commands."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:  # closed by whoever has started us
+        if getattr(sys, name) is None:  # closed by the parent
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115, PTH123  # for as long as the process lives
     use_utf8_output()
     try:
         code = run_it(root, sys.argv[1:])
         sys.stdout.flush()
-    except BrokenPipeError:  # whoever read our output has seen enough
+    except BrokenPipeError:  # the reader of our output has exited
         _die_of("SIGPIPE")
     except OSError as error:  # of the output: a full disk
         code = _complain(f"Error: {reason(error)}\n", EXIT_FAILED)
@@ -241,7 +240,7 @@ def main(root: Command, run_it: Callable[[Command, Sequence[str]], int] = run) -
 
 
 def _die_of(name: str) -> NoReturn:
-    """End as programs do that know nothing of the signal: shells look at that."""
+    """Exit by the signal's default action, as shells expect."""
     import signal
 
     for number in known_signals(name):

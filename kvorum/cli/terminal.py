@@ -1,4 +1,4 @@
-"""What only a terminal gets: colours, and columns that fit into its width."""
+"""Terminal output of the command-line tools: colours, and columns that fit the width."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The names and shapes of python-etcd3 on kvorum's client: `from kvorum import etcd3` in the place of `import etcd3`.
+"""A drop-in replacement for python-etcd3: use `from kvorum import etcd3` instead of `import etcd3`.
 
-New code is better off with `kvorum.Client`; both work side by side, on the same keys. Locks are those of python-etcd3,
-so that programs which have moved and those which have not exclude each other.
+New code should use `kvorum.Client`; both work on the same keys. Locks have python-etcd3's format, so migrated and
+unmigrated programs exclude each other.
 """
 
 from kvorum.etcd3 import watch

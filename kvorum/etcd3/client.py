@@ -1,4 +1,4 @@
-"""python-etcd3's client: its methods, arguments and results, made by kvorum's."""
+"""python-etcd3's client API, implemented on `kvorum.Client`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _TARGETS: Final = {
 
 
 class KVMetadata:
-    """What is known of a key beside its value."""
+    """The metadata of a key."""
 
     def __init__(self, keyvalue: mvcc.KeyValue, header: rpc.ResponseHeader) -> None:
         self.key = keyvalue.key
@@ -58,7 +58,7 @@ class KVMetadata:
 
 
 class Status(NamedTuple):
-    """How a member is."""
+    """The status of a member."""
 
     version: str
     db_size: int
@@ -68,14 +68,14 @@ class Status(NamedTuple):
 
 
 class Alarm(NamedTuple):
-    """Something that an operator must mend."""
+    """A member's alarm."""
 
     alarm_type: int
     member_id: int
 
 
 class MultiEndpointEtcd3Client:
-    """A client of several members; calls go on at another when one is lost."""
+    """A client of several members, with failover."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""What watches tell."""
+"""python-etcd3's watch event and response types."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def new_event(event: mvcc.Event) -> Event:
 
 
 class WatchResponse:
-    """All that one reply tells."""
+    """The header and events of one watch response."""
 
     def __init__(self, header: rpc.ResponseHeader, events: list[Event]) -> None:
         self.header = header

@@ -1,4 +1,4 @@
-"""What python-etcd3 raises, and from what of ours it is made."""
+"""python-etcd3's exceptions, and their mapping from those of `kvorum.Client`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from kvorum.errors import Code
 
 
 class Etcd3Exception(Exception):
-    """Something went wrong; `__cause__` is the error of kvorum's client, with the server's text."""
+    """The base of all errors. `__cause__` is kvorum's error, with the server's text."""
 
 
 class WatchTimedOut(Etcd3Exception):
-    """Nothing was seen in time."""
+    """No event arrived in time."""
 
 
 class InternalServerError(Etcd3Exception):
-    """The server met a fault of its own."""
+    """The server had an internal error."""
 
 
 class NoServerAvailableError(Etcd3Exception):
@@ -33,7 +33,7 @@ class ConnectionFailedError(NoServerAvailableError):
 
 
 class ConnectionTimeoutError(Etcd3Exception):
-    """No answer came in time."""
+    """No response arrived in time."""
 
     def __str__(self) -> str:
         return super().__str__() or "etcd connection timeout"
@@ -44,7 +44,7 @@ class PreconditionFailedError(Etcd3Exception):
 
 
 class RevisionCompactedError(Etcd3Exception):
-    """The history that was asked for is gone; `compacted_revision` is the oldest that there is."""
+    """The requested revision was compacted; `compacted_revision` is the oldest available."""
 
     def __init__(self, compacted_revision: int) -> None:
         super().__init__(compacted_revision)
@@ -52,7 +52,7 @@ class RevisionCompactedError(Etcd3Exception):
 
 
 class LockNotAcquired(Etcd3Exception):
-    """`with` could not have the lock. python-etcd3 would run the block without it."""
+    """`with` could not acquire the lock. python-etcd3 would run the block without it."""
 
 
 def translated(error: exceptions.EtcdError) -> Exception:

@@ -1,4 +1,4 @@
-"""Leases, which nobody renews but their owner."""
+"""python-etcd3's leases, which the caller must refresh."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Lease:
-    """A lease: keys put with it are deleted when it ends. `refresh` gives it its whole time again."""
+    """A lease. Its keys are deleted when it expires; `refresh` resets its TTL."""
 
     def __init__(self, lease_id: int, ttl: int, etcd_client: MultiEndpointEtcd3Client | None = None) -> None:
         self.id = lease_id

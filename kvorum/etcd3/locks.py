@@ -1,5 +1,5 @@
-"""The locks of python-etcd3: one key with a random value. `kvorum.Client.lock` is fair, renews itself, and takes turns
-with programs in Go; the two kinds do not know of each other."""
+"""python-etcd3's lock: one key with a random value. It does not exclude `kvorum.Client.lock`, which is fair, renews
+itself and is compatible with the Go client."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class Lock:
     def __enter__(self) -> Self:
         """Raises LockNotAcquired after 10 seconds; the block never runs without the lock."""
         if not self.acquire(ENTER_TIMEOUT_S):
-            raise LockNotAcquired(f"somebody else has held the lock {self.name!r} for {ENTER_TIMEOUT_S:.0f} s")
+            raise LockNotAcquired(f"another client has held the lock {self.name!r} for {ENTER_TIMEOUT_S:.0f} s")
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:

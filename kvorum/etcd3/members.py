@@ -1,4 +1,4 @@
-"""Members of the cluster."""
+"""python-etcd3's cluster member type."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class Member:
-    """A member, with what can be done about it."""
+    """A member of the cluster."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Comparisons and operations of transactions."""
+"""python-etcd3's transaction comparisons and operations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small things that programs take from python-etcd3's `utils`."""
+"""The helper functions of python-etcd3's `utils`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cipher suites: IANA's names, which the flag takes, and OpenSSL's, which the TLS library takes."""
+"""Maps the IANA names of TLS cipher suites, which the flags take, to OpenSSL's names."""
 
 from collections.abc import Sequence
 from typing import Final

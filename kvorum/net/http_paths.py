@@ -1,7 +1,6 @@
-"""Paths as the routers of Go's servers want them: a request for another spelling is sent to the clean one.
+"""Redirects non-canonical HTTP paths, such as `//health` or `/a/../health`, as Go's router does.
 
-Such a router never sees `//health` or `/a/../health`; clients that join a base URL that ends in a slash with a path
-that begins with one rely on the redirection. What is escaped (`%2F`) stays as it is.
+Clients that join a base URL and a path with two slashes rely on this. Escapes such as `%2F` are unchanged.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _KEPT: Final = "/%:@!$&'()*+,;=-._~?"
 
 
 class Redirect(NamedTuple):
-    """A whole reply."""
+    """A complete redirect response."""
 
     status: int
     headers: tuple[tuple[bytes, bytes], ...]

@@ -1,4 +1,4 @@
-"""Sockets to listen on; what fails is said in the reference's words (behaviour S37)."""
+"""Binds TCP and Unix listening sockets, with etcd's error texts (behaviour S37)."""
 
 import errno
 import socket
@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 class ListenFailed(Exception):
-    """A listener cannot be had; the text says why."""
+    """A listener cannot be bound."""
 
 
 def bind_tcp(host: str, port: int, *, reuse_port: bool = False, dual_stack: bool = True) -> socket.socket:

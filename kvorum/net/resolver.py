@@ -1,4 +1,4 @@
-"""Addresses of hosts, asked of the system, with patience: at a start its network may still be coming up."""
+"""Resolves host names with retries, since the network may still be coming up when a member starts."""
 
 import socket
 import time

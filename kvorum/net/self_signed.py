@@ -1,6 +1,4 @@
-"""The certificates that members and proxies make for themselves (--auto-tls, --peer-auto-tls), each in a process of its
-own: their library is large.
-"""
+"""Generates self-signed certificates (--auto-tls, --peer-auto-tls), in a subprocess because the library is large."""
 
 import datetime
 import ipaddress
@@ -40,7 +38,7 @@ def provide_certificate(cert_file: str, key_file: str, urls: Sequence[Url], year
     failed = process.exitcode != 0
     process.close()
     if failed:
-        raise CertificateFailed(f"cannot make the certificate {cert_file}")
+        raise CertificateFailed(f"cannot generate the certificate {cert_file}")
 
 
 def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], validity_years: int) -> None:

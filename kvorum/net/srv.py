@@ -1,4 +1,4 @@
-"""SRV records as the system's name servers have them. Its library is large: import this only where it is needed."""
+"""Looks up DNS SRV records. dnspython is slow to load, so import this only where it is needed."""
 
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

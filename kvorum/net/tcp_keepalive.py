@@ -1,8 +1,7 @@
-"""TCP connections whose other end vanished without a word: a machine that lost power, a route that is gone.
+"""TCP keep-alive, which detects a peer that has vanished, as after a power loss or a lost route.
 
-An idle connection is probed by the kernel every 30 s, as the reference's listeners have it. When it ends is for
-TCP_USER_TIMEOUT to say, which overrides the number of unanswered probes (tcp(7)), and ends one whose last data nobody
-acknowledges as well; that alone would take the kernel a quarter of an hour.
+The kernel probes an idle connection every 30 s, as for etcd's listeners. On Linux, TCP_USER_TIMEOUT overrides the probe
+count (tcp(7)), and also closes a connection with unacknowledged data, which would otherwise take 15 minutes.
 """
 
 import socket

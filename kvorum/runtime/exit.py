@@ -1,4 +1,4 @@
-"""How a command ends: because it cannot start, or by the signal that has stopped it."""
+"""Process exit for the commands: start-up errors, and exiting by the signal that requested the stop."""
 
 import os
 import signal
@@ -8,9 +8,9 @@ from kvorum.runtime.platforms import is_linux
 
 
 class StartFailed(Exception):
-    """Member, proxy or gateway cannot start; the text is all that is said, and the exit status 1 (S17).
+    """A member, proxy or gateway cannot start. It prints the text and exits with status 1 (S17).
 
-    `bare`: also a member, which else logs it, writes it to standard error as it is.
+    With `bare`, a member writes the text to stderr instead of logging it.
     """
 
     def __init__(self, text: str, bare: bool = False) -> None:
@@ -23,7 +23,7 @@ def missing(package: str) -> str:
     if not is_linux():
         return "this command requires Linux"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    return f"this needs the package {package}, which is not installed; it may not be there for Python {version} yet"
+    return f"the required package {package} is not installed; it may not be available for Python {version} yet"
 
 
 def die_by(number: int) -> None:

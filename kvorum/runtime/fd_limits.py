@@ -1,4 +1,4 @@
-"""How many file descriptors, and so connections, a process may have, and what it says when they run out."""
+"""Raises and monitors the file descriptor limit, which bounds the number of connections."""
 
 import os
 import resource
@@ -39,7 +39,7 @@ def fds_in_use() -> int:
 
 
 class FdMonitor:
-    """Warns when most descriptors are in use: without one a connection is reset before anybody could say why."""
+    """Warns when most descriptors are in use: once they run out, connections are reset without an explanation."""
 
     def __init__(self, log: Logger, in_use: Callable[[], int] = fds_in_use) -> None:
         self._log = log

@@ -1,8 +1,7 @@
-"""Starting a child process as a copy of this one: `multiprocess` with its fork method.
+"""Forks child processes with `multiprocess`, closing the file descriptors that they do not need.
 
-The child has what its parent has imported, at once and mostly in the same memory. A fork copies one thread alone, and
-whatever another one held stays held for ever; so other threads of the parent must hold nothing that the child uses.
-Those that pack a member's log files do not. Of the parent's open files the child keeps only those it is given.
+A child starts immediately and shares most of its parent's imported code. A fork copies only one thread, so the parent's
+other threads must hold no lock that the child uses. The threads that compress log files hold none.
 """
 
 import os
@@ -24,7 +23,7 @@ STANDARD_STREAMS: Final = (0, 1, 2)
 
 
 class _Popen(popen_fork.Popen):
-    """The library's launch, but the child lets go of its parent's files."""
+    """The library's launcher, but the child closes its parent's files."""
 
     def _launch(self, process_obj: "BaseProcess") -> None:
         assert isinstance(process_obj, ForkedProcess)
@@ -54,10 +53,9 @@ def _close_all_but(kept: Iterable[int]) -> None:
 
 
 class ForkedProcess(context.ForkProcess):
-    """A copy of this process, called `name` in logs. Its sentinel is readable once it is gone.
+    """A forked child, called `name` in logs. Its sentinel becomes readable when it exits.
 
-    It has `kept_fds` and the standard streams, under their numbers. SIGINT and SIGTERM are blocked in it at first, so
-    that neither meets it before it has said how it takes them.
+    It keeps `kept_fds` and the standard streams. SIGINT and SIGTERM stay blocked until it has set its handlers.
     """
 
     def __init__(

@@ -1,7 +1,6 @@
-"""Modules that what a program needs imports, and that it next to never uses.
+"""Defers modules that our dependencies import but rarely use, to shorten start-up (measured in docs/speed.md).
 
-They take a good part of the start of a command, and of a member's memory. A program alone may do this, never a library:
-whoever shares the process would meet what stands in for them.
+It puts placeholders into `sys.modules`, so only kvorum's commands may use it, never the library.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _loading: Final = threading.RLock()
 
 
 class LazyModule(ModuleType):
-    """Stands in for a module until something of it is used."""
+    """A placeholder that imports its module at the first attribute access."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):

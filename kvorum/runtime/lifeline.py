@@ -1,6 +1,6 @@
-"""A child process's tie to the supervisor: it dies with it, tells it that it lives, and hears when to stop.
+"""A child process's link to its supervisor: heartbeats, status reports, the stop request, and exit with the parent.
 
-Over one SOCK_SEQPACKET socket, so a message is a packet: its first byte says what it is, the rest is text.
+It uses one SOCK_SEQPACKET socket. A message is one packet: a type byte, then text.
 """
 
 import ctypes
@@ -19,7 +19,7 @@ _PR_SET_NAME: Final = 15
 
 
 class ControlMessage(IntEnum):
-    """What a message says; `STOP` is the supervisor's, the others are a child's."""
+    """The message types. The supervisor sends `STOP`, a child the others."""
 
     BEAT = ord(".")
     READY = ord("r")
@@ -43,11 +43,10 @@ def decode(packet: bytes) -> tuple[ControlMessage, str]:
 
 
 class Lifeline:
-    """A child's end. Its process's main loop calls `beat` each turn, so that a stuck process is a silent one.
+    """The child's end. Its main loop calls `beat` in each iteration, so that the supervisor detects a hang.
 
-    The file descriptor is readable when the supervisor says stop: watch it in the loop or the ZeroMQ poller, then
-    ask `stop_requested`. No call blocks: when the supervisor does not read, beats are dropped (those it has not
-    read say as much) and other messages wait for the next call, at most 16 of them.
+    The descriptor becomes readable on a stop request: poll it, then call `stop_requested`. No call blocks: while the
+    supervisor does not read, heartbeats are dropped, and up to 16 other messages wait for the next call.
     """
 
     def __init__(self, fd: int, beat_interval_s: float = 1.0) -> None:

@@ -1,4 +1,4 @@
-"""How the C library's allocator treats the large buffers of hot processes."""
+"""Tunes glibc's malloc to reuse large buffers, and returns free memory to the system periodically."""
 
 import ctypes
 import signal

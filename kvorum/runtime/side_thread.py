@@ -1,4 +1,4 @@
-"""A thread beside a server's loop, for the few replies whose making would hold every other client up."""
+"""A worker thread for building the few responses that would otherwise block a server's event loop."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ every turn of the loop for as long as the thread works."""
 
 
 class RunInThread(Protocol):
-    """Does `work` beside the loop, then calls `done` with its result in a later turn of the loop."""
+    """Runs `work` in a thread, then calls `done` with its result in the event loop."""
 
     def __call__(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
         """`work` must not touch what the loop changes. What it raises ends the process, as in the loop itself."""
 
 
 class SideThread:
-    """One thread, started by the first work there is; works run one after the other, in order.
+    """One thread, started on demand, that runs jobs in order.
 
-    Nothing bounds how many wait: who uses it has one under way at a time, per connection or at all.
+    Its queue is unbounded: each user must limit itself to one job at a time, per connection or in total.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:

@@ -49,7 +49,7 @@ def make_socket_dir(places: Iterable[Path]) -> SocketDir:
             return _make(place.absolute())
         except OSError as error:
             refusals.append(f"{place}: {(error.strerror or str(error)).lower()}")
-    raise OSError(f"no directory takes the sockets between the processes ({'; '.join(refusals)})")
+    raise OSError(f"no usable directory for the IPC sockets ({'; '.join(refusals)})")
 
 
 def shared_places(environ: Mapping[str, str]) -> list[Path]:

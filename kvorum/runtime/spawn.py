@@ -1,9 +1,7 @@
-"""Starting a child process: `multiprocess` with its spawn method, made lean.
+"""Spawns helper processes and proxy workers with `multiprocess`, without its resource tracker and dill.
 
-Two costs are left out (a parent with four idle children: 70 MiB and 290 ms of CPU as the library does it, 42 MiB and
-175 ms so). The library's resource tracker is a process of its own that cleans up named semaphores and shared memory, of
-which a member has none. And it imports dill to pickle closures, which is 21 of its 31 ms and 4.5 of its 6.5 MiB in each
-process; the standard pickler does here.
+The tracker is an extra process that cleans up named semaphores and shared memory, which kvorum does not use, and dill
+only pickles closures. The library has no public way to omit them; docs/speed.md has the saving.
 """
 
 import io
@@ -82,10 +80,9 @@ def _close_fds(*fds: int) -> None:
 
 
 class ChildProcess(context.SpawnProcess):
-    """A process in a fresh interpreter, called `name` in the system's lists. Its sentinel is readable once it is gone.
+    """A child in a new interpreter, called `name` in process lists. Its sentinel becomes readable when it exits.
 
-    SIGINT and SIGTERM are blocked in it at first, so that neither meets it before it has said how it takes them. It
-    has `kept_fds` under their numbers, beside the descriptors that `args` bring.
+    SIGINT and SIGTERM stay blocked until it has set its handlers. It inherits `kept_fds` and the descriptors in `args`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Telling systemd that the process serves, and that it is about to end (sd_notify(3), behaviour S54)."""
+"""Notifies systemd of readiness and shutdown (sd_notify(3), behaviour S54)."""
 
 import socket
 from collections.abc import Mapping

@@ -19,7 +19,7 @@ from kvorum.telemetry.log_rotation import RotatingFile, Rotation
 
 
 class Level(IntEnum):
-    """Levels by weight."""
+    """Log levels by severity."""
 
     DEBUG = 0
     INFO = 1

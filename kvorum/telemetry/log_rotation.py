@@ -1,9 +1,8 @@
-"""Log files that are put aside at a size, compressed, and deleted by number and age (behaviour SL19-SL21).
+"""Log rotation by size, with compression and deletion by count and age (behaviour SL19-SL21).
 
-All processes of a member write to one file. Who writes holds the file's lock for some microseconds, and looks first
-whether the path still leads to it. So one process alone puts a file aside, the others follow, and no line is written to
-a file that was compressed already. A process that was stopped in that very moment holds nobody up: the others then
-write without the lock.
+All processes of a member write to one file. A writer holds the file's lock for microseconds, and first checks that the
+path still names it. So only one process rotates, and no line goes to a file that is already compressed. If a process is
+paused while it holds the lock, the others write without it.
 """
 
 import fcntl
@@ -36,7 +35,7 @@ _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d)\.(\d{3})")
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """When a file is put aside, and what becomes of it; a limit of 0 is none."""
+    """The rotation settings; a limit of 0 is unlimited."""
 
     max_size_bytes: int = 100 * MEGABYTE
     max_age_s: int = 0
@@ -53,7 +52,7 @@ class Rotation:
 
 
 class Backup(NamedTuple):
-    """A file that was put aside, by its name's time in seconds since the epoch; the newest sorts last."""
+    """A rotated file, with the time in its name in seconds since the epoch; the newest sorts last."""
 
     time_s: float
     name: str

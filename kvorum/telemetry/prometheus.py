@@ -1,10 +1,6 @@
-"""Pages of metrics as the Go client library writes them, which is what scripts that read them by eye were made for.
+"""Renders Prometheus metrics in the Go client's text format, and collects the process_* series.
 
-Imported with the Prometheus client library, when a page first needs it.
-
-The process_* series of the Prometheus client library, for pages that must not fail by them.
-
-Imported with the library, when a page first needs it.
+It is imported at the first scrape, together with prometheus_client.
 """
 
 from __future__ import annotations
@@ -25,8 +21,8 @@ def page_of(registry: CollectorRegistry) -> bytes:
 
 
 class TolerantProcessCollector(ProcessCollector):
-    """What can be read of a process. Which series a file that cannot be read takes along differs by the library's
-    version: callers may count on none of them."""
+    """Collects process metrics, skipping unreadable files. Which series are then missing depends on the library's
+    version, so callers must not rely on any."""
 
     def collect(self) -> Iterable[Metric]:
         """The families; none where the system says `unlimited` for descriptors, which the library takes for a number.

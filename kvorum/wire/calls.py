@@ -1,4 +1,4 @@
-"""Calls of a client, before and after they have a connection and a stream id."""
+"""The state of a gRPC client's unary and streaming calls."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
@@ -18,7 +18,7 @@ Fields = tuple[hpack.Field, ...]
 
 
 class CallHandler(Protocol):
-    """What a streaming call's replies go to; the wire calls it, synchronously."""
+    """Synchronous callbacks for a streaming call's responses."""
 
     def on_message(self, message: bytes) -> None:
         """One message of the server's, in order."""
@@ -90,7 +90,7 @@ class ClientCall(Stream):
 
 
 class UnaryClientCall(ClientCall):
-    """One message each way."""
+    """A unary call."""
 
     __slots__ = ("done", "message", "reply")
 
@@ -163,7 +163,7 @@ class UnaryClientCall(ClientCall):
 
 
 class ClientStream(ClientCall):
-    """A call with a stream in at least one direction; what its owner writes to."""
+    """A streaming call, to which its owner writes requests."""
 
     __slots__ = ("_early", "_half_closed", "handler", "initial_metadata")
 

@@ -1,15 +1,14 @@
-"""The asyncio client: a channel to one address, with calls as coroutines and as callbacks.
+"""The asyncio gRPC client: a channel to one address, with calls as coroutines or callbacks.
 
     channel = Channel("127.0.0.1:2379")
     reply = await channel.unary("/package.Service/Method", message, timeout_s=5)
     await channel.close()
 
-The channel connects when the first call needs it, again after a loss, and waits longer after each failure. A call
-that waits while an attempt to connect fails is told so with UNAVAILABLE. A unary call that the server surely did not
-act on (REFUSED_STREAM, or above the last stream of a GOAWAY) is retried, with exponential backoff.
+The channel connects at the first call, and reconnects with backoff. A failed attempt fails the waiting calls with
+UNAVAILABLE. A unary call that the server certainly did not process (REFUSED_STREAM, or above the last stream of a
+GOAWAY) is retried, with exponential backoff.
 
-A connection has a billion calls in it. Before they run out another one is made, and new calls move there; what is open
-ends where it is.
+Before a connection's billion stream IDs run out, new calls move to a new connection; open calls finish on the old one.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The client's side of one gRPC connection, without I/O: calls to octets, replies to callbacks."""
+"""The client side of one gRPC connection, without I/O: encodes calls, and passes responses to callbacks."""
 
 from collections.abc import Callable
 from functools import lru_cache

@@ -1,4 +1,4 @@
-"""One connection of a channel: its transport, and the core between octets and calls."""
+"""The asyncio protocol that joins a gRPC client's socket to its sans-IO `ClientConnection`."""
 
 import asyncio
 import ssl
@@ -16,7 +16,7 @@ _WRITE_LOW: Final = 64 * 1024
 
 
 class ClientProtocol(asyncio.Protocol):
-    """A connection's transport and its core."""
+    """The asyncio protocol of one client connection."""
 
     connection: ClientConnection
 
@@ -130,7 +130,7 @@ class ClientProtocol(asyncio.Protocol):
         """The attempt was given up when the connection had just been made: uvloop then closes it without a word, and
         its descriptor may soon be another file's."""
         self.abort()
-        self.connection_lost(ConnectionAbortedError("the attempt to connect was given up"))
+        self.connection_lost(ConnectionAbortedError("the connection attempt was cancelled"))
 
     def leave(self) -> None:
         """Close the connection."""

@@ -1,8 +1,8 @@
-"""HTTP/2 (RFC 9113) without I/O, for both roles: octets in, calls of the subclass's hooks and octets out.
+"""An HTTP/2 connection (RFC 9113) without I/O, for clients and servers: parses frames and calls a subclass's hooks.
 
-`receive` never raises for anything a peer sends: a fault of the connection ends in GOAWAY and `closed`, a fault of a
-stream in RST_STREAM. No event objects: a hook is a direct call with the frame's place in the buffer, and a header
-block that was seen before is one dict lookup (0.1 us against 6 us for decoding it).
+`receive` never raises for a peer's input: a connection error causes GOAWAY and `closed`, a stream error RST_STREAM.
+There are no event objects: a hook is a direct call with the frame's offset in the buffer, and a repeated header block
+is one dict lookup (0.1 us, against 6 us for decoding it).
 """
 
 from collections.abc import Callable

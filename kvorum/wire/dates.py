@@ -1,7 +1,4 @@
-"""The moment as HTTP writes it (RFC 9110, section 5.6.7).
-
-`email.utils` can do that, too, but it brings all that reads mail, and each start of a member would load it.
-"""
+"""Formats the HTTP Date header (RFC 9110, section 5.6.7), without the slow import of `email.utils`."""
 
 import time
 from typing import Final

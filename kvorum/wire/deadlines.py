@@ -13,7 +13,7 @@ _STALE_SLOTS: Final = 1000  # abandoned entries of the heap that are put up with
 
 
 class Deadlines:
-    """Which calls end when. Times are the loop's, in seconds; a call is any hashable object."""
+    """The deadlines of calls, in the loop's seconds. A call is any hashable object."""
 
     __slots__ = ("_buckets", "_order", "_reported", "_stale", "has_new")
 

@@ -1,4 +1,4 @@
-"""Writing to a plain socket beside its transport, which would write only at the end of the loop's turn."""
+"""Writes to a plain socket immediately, bypassing the transport, which would wait for the end of the loop iteration."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""One HTTP/1.1 request as the front's pages and the JSON gateway see it, on top of what the wire gives."""
+"""The HTTP request and response interface that the HTTP endpoints and the JSON gateway use."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ NO_SNIFF: Final = (b"X-Content-Type-Options", b"nosniff")
 
 
 class Request:
-    """An exchange with its target taken apart, and the headers (CORS) that every reply to it carries."""
+    """An exchange with its parsed target, and the headers (CORS) that every response to it carries."""
 
     __slots__ = ("always", "exchange", "method", "path", "query")
 

@@ -1,8 +1,7 @@
-"""One message for many streams, written to their sockets at once.
+"""Writes one gRPC message directly to the sockets of many streams, for watch fan-out.
 
-An event for a thousand connections is a thousand writes, and with the kernel's share each takes some 11 us. To gather
-every connection's output and to come back for it, as all else is sent, takes 4 us more: by then the others have driven
-it out of the processor's caches.
+An event for a thousand connections is a thousand writes of about 11 us each, kernel included. Buffering each
+connection's output and flushing it later would add 4 us, because by then it has left the CPU caches.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What a peer may cost: work and time pay for frames that do none, and for streams that end before their time."""
+"""HTTP/2 flood protection: budgets for a peer's control frames and stream resets, refilled by useful work and time."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -22,7 +22,7 @@ class ProtocolViolation(Exception):
 
 
 class FloodControl(Sender):
-    """A connection that keeps the account."""
+    """The part of a connection that keeps these budgets."""
 
     __slots__ = (
         "_control_budget",

@@ -1,8 +1,8 @@
-"""The sending half of an HTTP/2 connection: windows, queues and the order of output (RFC 9113, section 5.2).
+"""HTTP/2 flow control for sending: windows, queues and output order (RFC 9113, section 5.2).
 
-Output is a list of pieces which the shell joins and writes once per turn of the loop. What a window, the turn's share
-or a socket that takes nothing holds back waits in its stream's own queue, so a slow stream never stops its
-connection's others; streams that only wait for the connection are served in turns.
+Output is a list of chunks, which the shell joins and writes once per event loop iteration. Data that a window, the
+iteration's limit or a full socket holds back waits in its stream's queue, so a slow stream never blocks the others.
+Streams that wait only for the connection are served round-robin.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ _ROUND_FRAMES = 4  # frames of one stream before the next one's turn
 
 
 class Stream:
-    """What both roles keep of an open stream."""
+    """The state of an open stream, for clients and servers."""
 
     __slots__ = (
         "id",

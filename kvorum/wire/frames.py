@@ -1,4 +1,4 @@
-"""HTTP/2 frames (RFC 9113, sections 4 and 6): names of the numbers, and packing."""
+"""HTTP/2 frame constants and encoding (RFC 9113, sections 4 and 6)."""
 
 from enum import IntEnum
 from struct import Struct
@@ -43,7 +43,7 @@ UNLIMITED_STREAMS: Final = 2**32 - 1
 
 
 class ErrorCode(IntEnum):
-    """Section 7."""
+    """HTTP/2 error codes (section 7)."""
 
     NO_ERROR = 0x0
     PROTOCOL_ERROR = 0x1

@@ -1,4 +1,4 @@
-"""What a request's header block means to a gRPC server. One `Head` serves all requests with the same block."""
+"""Parses and validates the headers of a gRPC request. Requests with the same header block share one `Head`."""
 
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -31,7 +31,7 @@ _UPPER: Final = frozenset(range(0x41, 0x5B))
 
 
 class Rejection:
-    """How a request ends that never reaches a handler: trailers only, under this HTTP status."""
+    """The trailers-only response to a request that never reaches a handler."""
 
     __slots__ = ("code", "fields", "http_status", "text")
 

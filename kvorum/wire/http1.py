@@ -26,7 +26,7 @@ _CLOSE_LINGER_S = 2.0  # for the client to read the reply to a request that was 
 
 
 class Http1Handler(Protocol):
-    """What serves the requests."""
+    """Handles HTTP requests."""
 
     def handle(self, exchange: "Http1Exchange") -> None:
         """A request's headers have arrived. The handler answers now or later; called once per request."""

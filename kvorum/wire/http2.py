@@ -1,6 +1,6 @@
-"""HTTP requests on HTTP/2: what is not gRPC on a listener with TLS, where browsers and curl choose HTTP/2 themselves.
+"""Plain HTTP requests over HTTP/2, which browsers and curl negotiate on a TLS listener.
 
-The exchange has what `Http1Exchange` has, so that one handler serves both; the core's streams carry it.
+The exchange has the interface of `Http1Exchange`, so that one handler serves both.
 """
 
 import time
@@ -26,14 +26,14 @@ _CONNECTION_FIELDS: Final = frozenset((b"connection", b"keep-alive", b"transfer-
 
 
 class Http2Handler(Protocol):
-    """What serves the requests."""
+    """Handles HTTP requests."""
 
     def handle(self, exchange: "Http2Exchange") -> None:
         """A request's headers have arrived. The handler answers now or later; called once per request."""
 
 
 class HeldBody:
-    """Parts of a body that nobody wants yet; a stream's window bounds them."""
+    """Body chunks that the handler has not read yet, bounded by the stream's window."""
 
     __slots__ = ("held_bytes", "parts")
 

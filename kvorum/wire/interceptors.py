@@ -1,6 +1,6 @@
-"""Calls whose end somebody wants to know: what stands between their handlers and the wire, which notice nothing.
+"""Transparent wrappers that report a gRPC call's messages and completion to an observer.
 
-Only for calls that are looked at one by one, such as those that leave a trace: it costs each of them some microseconds.
+They cost each call some microseconds, so they are used only for features such as tracing.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Ended = Callable[[int, str], None]
 
 
 class ObservedSink:
-    """Where a unary call is answered; all else is the sink's own."""
+    """Wraps the response sink of a unary call."""
 
     __slots__ = ("_ended", "_sink")
 
@@ -60,7 +60,7 @@ class ObservedSink:
 
 
 class ObservedStream:
-    """What a streaming method writes to; all else is the stream's own. `sent` is told of single messages."""
+    """Wraps a response stream, and calls `sent` for single messages."""
 
     def __init__(self, stream: Any, ended: Ended, sent: Callable[[bytes], None] | None = None) -> None:
         self._stream = stream
@@ -89,7 +89,7 @@ class ObservedStream:
 
 
 class ObservedHandler:
-    """The handler of such a stream. `received` is told of its client's messages."""
+    """Wraps a stream's handler, and calls `received` for the client's messages."""
 
     def __init__(
         self, handler: StreamHandler, stream: ObservedStream, received: Callable[[bytes], None] | None = None

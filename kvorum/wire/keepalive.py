@@ -1,4 +1,4 @@
-"""How long a server keeps a connection: whether its client is alive, idle, pings too often; and an end without loss."""
+"""gRPC server keep-alive: pings, the limit on client pings, idle timeouts and graceful shutdown of a connection."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -27,7 +27,7 @@ BDP_SAMPLE_BYTES: Final = 128 << 10
 
 
 class KeepaliveConnection(Connection):
-    """A server's connection, as far as time is concerned."""
+    """The timers of a server connection."""
 
     __slots__ = (
         "_accepted_at",

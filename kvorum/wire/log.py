@@ -1,10 +1,10 @@
-"""What connections and their files say goes to whoever owns them."""
+"""The minimal logging interface that the transport needs from a server or a client program."""
 
 from typing import Protocol
 
 
 class Log(Protocol):
-    """Who is told what happens: a server's `Logger`, or a program's own."""
+    """A server's `Logger`, or an adapter to a program's logging."""
 
     def info(self, msg: str, **fields: object) -> None:
         """Something has changed."""

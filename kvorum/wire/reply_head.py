@@ -1,4 +1,4 @@
-"""What a reply's header block means to a gRPC client: headers, trailers, or both in one."""
+"""Parses the headers and trailers of a gRPC response."""
 
 from typing import Final
 

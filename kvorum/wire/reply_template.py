@@ -1,7 +1,6 @@
-"""How the usual replies to unary calls look on one connection: headers, one message, trailers.
+"""The gRPC client's fast path for unary responses: matches headers, message and trailers against a template.
 
-All but the stream's number and the message is the same each time. So one look at the whole tells what else three
-frames have to be read for.
+On one connection only the stream ID and the message vary, so one match replaces parsing three frames.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,7 +14,7 @@ TRAILERS: Final = frames.END_HEADERS | frames.END_STREAM
 
 
 class ReplyTemplate(NamedTuple):
-    """The form of a reply that has come. It holds until another header block has been decoded."""
+    """The layout of a received response. It is valid until another header block is decoded."""
 
     begin: bytes
     """What comes before the stream's number: length, type and flags of HEADERS."""

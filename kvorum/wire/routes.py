@@ -1,4 +1,4 @@
-"""What a server serves: handlers by path, what they are called with, and the counts of each method."""
+"""The gRPC server's routing table, handler interfaces and per-method counters."""
 
 from collections.abc import Callable
 from enum import Enum
@@ -26,7 +26,7 @@ class CancelReason(Enum):
 
 
 class StreamHandler(Protocol):
-    """What a streaming method does; the wire calls it, synchronously."""
+    """The synchronous callbacks of a streaming method."""
 
     def on_message(self, message: bytes) -> None:
         """One message of the client's, in order."""
@@ -42,7 +42,7 @@ class StreamHandler(Protocol):
 
 
 class ReplyStream(Protocol):
-    """What a streaming method writes to: a ServerStream, or what stands for one."""
+    """The response side of a streaming call: a ServerStream, or an adapter."""
 
     @property
     def writable(self) -> bool:
@@ -123,7 +123,7 @@ class StreamRoute(Route):
 
 
 class RequestContext:
-    """What is known of the request whose handler is being called."""
+    """The context of the request whose handler is running."""
 
     __slots__ = ("has_more",)
 
@@ -133,7 +133,7 @@ class RequestContext:
 
 
 class ServerShared:
-    """What all connections of a server have in common."""
+    """The state that all connections of a server share."""
 
     __slots__ = ("arrival", "deadlines", "http", "limits", "routes", "sent_bytes", "services", "turn")
 

@@ -204,7 +204,7 @@ class Server:
 
 
 class AcceptedProtocol(asyncio.Protocol):
-    """A connection of which not enough is known: HTTP/2 or HTTP/1.1."""
+    """A new connection, until its first bytes show whether it is HTTP/2 or HTTP/1.1."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -269,7 +269,7 @@ class AcceptedProtocol(asyncio.Protocol):
 
 
 class GrpcProtocol(asyncio.Protocol):
-    """An HTTP/2 connection's transport and its core."""
+    """The asyncio protocol of one HTTP/2 connection."""
 
     __slots__ = (
         "_close_by",

@@ -1,4 +1,4 @@
-"""Calls of a server, from their headers to their end."""
+"""The state of a gRPC server's unary and streaming calls."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -97,7 +97,7 @@ class UnaryCall(Stream):
 
 
 class ServerStream(Stream):
-    """A streaming call; what its handler writes to."""
+    """A streaming call, to which its handler writes responses."""
 
     __slots__ = (
         "_framing",

@@ -1,4 +1,4 @@
-"""What the kernel is told of each connection's socket."""
+"""Sets the TCP options of a gRPC connection: keep-alive, and a limit on unsent data."""
 
 import asyncio
 import socket

@@ -56,7 +56,7 @@ def refusal(server: Server, *, is_damage: bool = True) -> str:
     assert server.wait_ended(30) == 1
     lines = server.log_path.read_text().splitlines()
     retries = 0 if is_damage else 2
-    assert sum('"a process of the member failed; all are started again"' in line for line in lines) == retries
+    assert sum('"a member process failed; restarting all processes"' in line for line in lines) == retries
     assert ("kvorumutl verify" in lines[-1]) == is_damage
     assert "the member could not be started" in lines[-1]
     return lines[-1]
@@ -68,7 +68,7 @@ def test_the_log_is_gone(tmp_path: Path) -> None:
         server.stop()  # so that the store is on disk
         shutil.rmtree(server.data_dir / "member" / "wal")
         message = refusal(server)
-        assert f"{server.data_dir}/member/db stands at entry" in message
+        assert f"{server.data_dir}/member/db is at entry" in message
         assert f"{server.data_dir}/member/wal ends at entry 0" in message
 
 
@@ -86,8 +86,8 @@ def test_the_log_of_another_member(tmp_path: Path) -> None:
         shutil.rmtree(one.data_dir / "member" / "wal")
         shutil.copytree(two.data_dir / "member" / "wal", one.data_dir / "member" / "wal")
         message = refusal(one)
-        assert f"the log {one.data_dir}/member/wal is that of member" in message
-        assert f"but the data directory {one.data_dir} is that of member" in message
+        assert f"the WAL {one.data_dir}/member/wal belongs to member" in message
+        assert f"but the data directory {one.data_dir} belongs to member" in message
 
 
 def test_a_write_torn_by_power_loss_is_cut(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_a_write_torn_by_power_loss_is_cut(tmp_path: Path) -> None:
             file.seek(last_sector + 1024)
             file.write(bytes(512))
         server.start()
-        assert '"cut a torn write from the log\'s end"' in server.log_path.read_text()
+        assert '"truncated a torn write at the end of the WAL"' in server.log_path.read_text()
         assert count(server) == 20
 
 
@@ -194,7 +194,7 @@ def test_segments_that_a_snapshot_covers_are_released(tmp_path: Path) -> None:
         server.kill()
         shutil.rmtree(server.data_dir / "member" / "db")
         message = refusal(server)
-        assert "stands at entry 0 of term 0" in message
+        assert "is at entry 0 of term 0" in message
         assert "wal begins with entry" in message
 
 

@@ -1,4 +1,4 @@
-"""Calls for those who block; written by ops/blocking_calls.py."""
+"""The blocking client's unary methods, generated from the asyncio ones by ops/blocking_calls.py."""
 
 from __future__ import annotations
 

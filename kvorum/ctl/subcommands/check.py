@@ -39,7 +39,7 @@ MIB: Final = 1024 * 1024
 
 
 class Workload(NamedTuple):
-    """How hard a check is."""
+    """The size of a check's load."""
 
     writes_per_s: int
     clients: int
@@ -64,7 +64,7 @@ class StopEvent(Protocol):
 
 
 class WriteResults(NamedTuple):
-    """What became of the writes."""
+    """The latencies and errors of the writes."""
 
     took_s: Sequence[float]
     """Of each that was answered."""
@@ -153,7 +153,7 @@ async def so_many(count: int, stop: StopEvent) -> AsyncIterator[int]:
 
 
 class WorkerLoad(NamedTuple):
-    """What one process does of a check: Python would be the slow one otherwise."""
+    """One process's share of the load. A single Python process would be the bottleneck."""
 
     access: dict[str, Any]
     prefix: str

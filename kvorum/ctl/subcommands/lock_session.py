@@ -1,7 +1,6 @@
-"""What `lock` and `elect` hold, and whom they wait for, by threads that wait: no event loop.
+"""The lock or election session of `kvorumctl lock` and `elect`: the client's recipes, driven by threads.
 
-To start one takes longer than all else that these commands do. The recipes are those of the client library, see
-`kvorum.client.recipes.protocol`; here their requests are single calls, and their waits watches of the thread that asks.
+Starting an event loop would take longer than everything else that these commands do.
 """
 
 from __future__ import annotations
@@ -32,11 +31,11 @@ PAUSE_S: Final = 0.5
 """Before a request is sent again that no member has answered."""
 
 LOOK_S: Final = 1.0
-"""So often who waits looks whether its own place is still there."""
+"""The interval at which a waiter checks that its own key still exists."""
 
 
 class LockSession:
-    """A lock, or with a value an office: nothing of it is there before `acquire`, nor after `release`."""
+    """A lock or, with a value, a leadership. Its lease and key exist from `acquire` to `release`."""
 
     def __init__(self, client: Client, name: bytes, ttl: int, value: bytes = b"") -> None:
         self._client = client
@@ -71,8 +70,7 @@ class LockSession:
         return self._place
 
     def acquire(self) -> None:
-        """Wait until it is held. Raises LockLost when the place in the queue is gone; whatever it ends with, it leaves
-        nothing behind."""
+        """Wait until it is held. Raises LockLost if the caller's key is deleted. Cleans up after any error."""
         try:
             began = time.monotonic()
             self._lease = self._client.grant_lease(self._ttl)
@@ -97,14 +95,14 @@ class LockSession:
             self.lost.set()
 
     def release(self) -> None:
-        """Give it up: the next one has it at once. Raises LockLost if it was lost before."""
+        """Release it to the next waiter. Raises LockLost if it was already lost."""
         locked = self.locked
         self._give_back()
         if not locked:
             raise LockLost("it was lost before it was released")
 
     def _give_back(self) -> None:
-        """End the lease, and all that hangs on it. If no member can be reached it ends by itself."""
+        """Revoke the lease. If no member is reachable, it is left to expire."""
         self._over.set()
         self._place = None
         lease, self._lease = self._lease, 0
@@ -119,7 +117,7 @@ class LockSession:
         self._due_at = renew_at(asked_at, ttl)
 
     def _renew(self) -> None:
-        """Each time a third of its time has passed, until it is over or lost."""
+        """Renew the lease until it is released or lost."""
         lease = self._lease
         while not self._over.wait(self._due_at - time.monotonic()):
             now = time.monotonic()
@@ -160,7 +158,7 @@ def carry_out(client: Client, steps: Steps[T], lost: threading.Event) -> T:
 
 
 def _answer(client: Client, want: Any, lost: threading.Event) -> Any:
-    """What a recipe gets for what it wants. Its requests are guarded: it does no harm to do one twice."""
+    """The outcome of a recipe's step, with retries. Its requests are guarded, and so idempotent."""
     while not lost.is_set():
         try:
             if isinstance(want, NextEvent):
@@ -168,12 +166,11 @@ def _answer(client: Client, want: Any, lost: threading.Event) -> Any:
             return client.call(method_of(want), want)
         except (Unavailable, Timeout, Busy):
             lost.wait(PAUSE_S)
-    raise LockLost("the lease ended while it was waited for")
+    raise LockLost("the lease was lost while waiting")
 
 
 def _first_event(client: Client, want: NextEvent, lost: threading.Event) -> WatchResponse:
-    """The first event at any of the watches, alone; none when history was compacted. Who came before is waited for, and
-    what else there is, looked at now and then."""
+    """The first event of any of the watches; none after a compaction. Waits on the predecessor and polls the others."""
     first, *others = [client.watch_replies(request, seen=request.start_revision - 1) for request in want.watches]
     try:
         for replies in (first, *others):
@@ -188,7 +185,7 @@ def _first_event(client: Client, want: NextEvent, lost: threading.Event) -> Watc
     finally:
         for replies in (first, *others):
             replies.close()
-    raise LockLost("the lease ended while it was waited for")
+    raise LockLost("the lease was lost while waiting")
 
 
 def _event_within(replies: WatchReplies, wait_s: float) -> WatchResponse | None:

@@ -1,4 +1,4 @@
-"""`lock` and `elect`: they hold what they got until a signal comes, or their program ends, and then give it up."""
+"""`kvorumctl lock` and `elect`: hold a lock or leadership until a signal arrives or a program exits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def lock(call: Invocation) -> int:
 
 
 def _hold(session: Session, held: LockSession, program: list[str], lost: str) -> int:
-    """Get a lock or an office, and keep it while the program runs, or until a signal comes."""
+    """Acquire a lock or leadership, and hold it while the program runs, or until a signal arrives."""
     try:
         with stoppable():
             try:

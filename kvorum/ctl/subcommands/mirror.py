@@ -1,7 +1,7 @@
-"""`make-mirror`: makes keys of another cluster the same as here, then follows their changes.
+"""`kvorumctl make-mirror`: copies keys to another cluster, then replicates their changes.
 
-A copy reads both sides and writes what differs, so a mirror that begins again has little to do. With --resume each
-transaction also writes how far the mirror is, and the next run goes on exactly there, whatever end this one had.
+The copy reads both sides and writes only differences, so a restart is cheap. With --resume each transaction also stores
+the mirror's revision, and the next run continues exactly there, even after a crash.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ NAMED_KEYS: Final = 20
 """A failed comparison lists at most this many keys."""
 
 PLACES: Final = b"kvorumctl/mirror/"
-"""Where mirrors keep how far they are. These keys are in the mirror alone, and never copied."""
+"""The prefix under which a mirror stores its progress in the destination. These keys are never copied."""
 
 
 class KeyMapping(NamedTuple):
-    """Keys of the source, and what they are called in the mirror. Their order is the same."""
+    """Maps source keys to destination keys, preserving their order."""
 
     prefix: bytes
     mirrored: bytes
@@ -124,7 +124,7 @@ class Batch:
 
 
 class MirrorOptions(NamedTuple):
-    """What the command line asks for."""
+    """The options of `make-mirror`."""
 
     names: KeyMapping
     revision: int
@@ -138,7 +138,7 @@ class MirrorOptions(NamedTuple):
 
 
 class Mirror:
-    """One run."""
+    """One run of `make-mirror`."""
 
     def __init__(
         self,
@@ -186,7 +186,7 @@ class Mirror:
                     raise self._source_is_behind() from None
                 self._warn("The source was rolled back: copying again")
             except Compacted:
-                self._warn("The source has forgotten what the mirror has missed: copying anew")
+                self._warn("The source has compacted the changes that the mirror has missed: copying again")
             await self._copy(clean=True)
 
     def _source_is_behind(self) -> CommandFailed:
@@ -201,7 +201,7 @@ class Mirror:
             return False
         cluster, _, revision = place.text.partition(" ")
         if cluster != await self._source_cluster():
-            raise CommandFailed("the mirror was made of another cluster: empty it, or leave --resume out")
+            raise CommandFailed("the destination mirrors another cluster: empty it, or omit --resume")
         self.revision = int(revision)
         if self._leases is not None:
             await self._leases.take_up(self._how.names.prefix)
@@ -239,9 +239,7 @@ class Mirror:
         """Write what differs from the source at `revision` (0: the current one). `clean`: also delete the keys that the
         source does not have. A compaction restarts the comparison, but what has been copied is not written again."""
         if clean and not self._how.names.can_prune:
-            raise CommandFailed(
-                "keys that are gone cannot be told from others at the root of the mirror: empty it, begin anew"
-            )
+            raise CommandFailed("deleted keys cannot be identified at the destination's root: empty it and start again")
         self._copying = True
         while True:
             await self._write(0)
@@ -476,7 +474,7 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
             telling.cancel()
             mirror.progress.close()
         if different:
-            lines = [f"{different} keys of the mirror are not as in the source at revision {mirror.revision}"]
+            lines = [f"{different} keys of the mirror differ from the source at revision {mirror.revision}"]
             lines += [f"  {mismatch}" for mismatch in mirror.mismatches]
             if different > NAMED_KEYS:
                 lines.append(f"  and {different - NAMED_KEYS} more")

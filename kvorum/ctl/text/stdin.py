@@ -1,7 +1,5 @@
-"""What is typed, or comes through a pipe: all who read lines do it here, so that none takes those of the next.
-
-Passwords from a terminal that does not show them, or from what standard input is instead.
-"""
+"""Reads lines and passwords from stdin for `kvorumctl`, through one buffer so that no reader consumes another's
+input."""
 
 import sys
 from typing import Final
@@ -13,7 +11,7 @@ EXIT_BAD_INPUT: Final = 3
 
 _UTF_8: Final = b"\xef\xbb\xbf"
 _UTF_16: Final = (b"\xff\xfe", b"\xfe\xff")
-"""Marks that some editors and shells begin a text with."""
+"""Byte order marks."""
 
 
 def line() -> str:

@@ -1,9 +1,9 @@
-"""TLS: contexts from files, who is let in, and files that are renewed while they are in use.
+"""TLS: contexts from files, peer certificate checks, and reloading after a certificate rotation.
 
     contexts = Reloadable(paths, lambda: server_context(certificate, key, client_ca=ca), log)
-    listener = TlsListener(sock, contexts, server.protocol_factory, refusals, log)
+    listener = TlsListener(sock, contexts, server.protocol_factory, rejections, log)
 
-`TlsListener` is in a module of its own, which only those import who have an event loop.
+`TlsListener` is not imported here, because it needs asyncio.
 """
 
 from kvorum.wire.tls.contexts import client_context, server_context

@@ -13,8 +13,7 @@ VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TL
 
 
 class HandshakeFailed(ssl.SSLError):
-    """Either end is not let in by the other. `alert` is what the other end is still to be told: event loops close the
-    connection before they have sent it."""
+    """One side rejected the other. `alert` must still be sent to the peer: event loops close the connection first."""
 
     def __init__(self, text: str, alert: bytes = b"") -> None:
         super().__init__(1, text)
@@ -22,7 +21,7 @@ class HandshakeFailed(ssl.SSLError):
 
 
 class GuardedSession(ssl.SSLObject):
-    """A connection's TLS, for event loops."""
+    """A TLS session for event loops, with the peer check."""
 
     outgoing: ssl.MemoryBIO
 
@@ -38,7 +37,7 @@ class GuardedSession(ssl.SSLObject):
 
 
 class GuardedSocket(ssl.SSLSocket):
-    """The same for sockets that block."""
+    """A blocking TLS socket, with the peer check."""
 
     def do_handshake(self, block: bool = False) -> None:
         """See GuardedSession."""
@@ -47,7 +46,7 @@ class GuardedSocket(ssl.SSLSocket):
 
 
 class GuardedContext(ssl.SSLContext):
-    """A context whose connections are looked at as soon as the other end is known."""
+    """A context that checks each peer's certificate right after the handshake."""
 
     guard: Guard
 

@@ -1,4 +1,4 @@
-"""Certificates, keys and lists of revoked certificates as they lie on disk; what is wrong with one is said by name."""
+"""Loads certificates, keys, CA bundles and CRLs, with errors that name the file and the cause."""
 
 import re
 import ssl
@@ -47,7 +47,7 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         raise UnusableFile(f"cannot use {key}: the private key is encrypted") from None
     except ssl.SSLError as error:
         if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH"):
-            text = f"cannot use {key}: the private key belongs to another certificate than that in {certificate}"
+            text = f"cannot use {key}: the private key does not match the certificate in {certificate}"
             raise UnusableFile(text) from None
         _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # which of the two is it?
         raise UnusableFile(f"cannot use {key}: {reason(error)}") from None
@@ -75,15 +75,15 @@ def read_revoked(path: Path) -> frozenset[int]:
         lists = [x509.load_pem_x509_crl(text) for text in texts] or [x509.load_der_x509_crl(data)]
         return frozenset(entry.serial_number for one in lists for entry in one)
     except ValueError:
-        raise UnusableFile(f"cannot use {path}: it is no list of revoked certificates") from None
+        raise UnusableFile(f"cannot use {path}: it is not a certificate revocation list (CRL)") from None
 
 
 def reason(error: ssl.SSLError) -> str:
     """OpenSSL's text, without where in the source it was raised."""
     if error.reason in _NO_TLS:
-        return "the other end does not speak TLS"
+        return "the peer does not use TLS"
     text = _ORIGIN.sub("", str(error))
-    return "it is damaged or cut off" if text == _DAMAGED else text
+    return "it is corrupt or truncated" if text == _DAMAGED else text
 
 
 def _no_pass_phrase() -> Never:

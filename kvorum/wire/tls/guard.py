@@ -1,4 +1,4 @@
-"""Who is let in of those whose certificate an authority has signed: by its names, and unless it is revoked."""
+"""Checks a CA-verified peer certificate against the allowed common names and hostnames, and against the CRL."""
 
 import ipaddress
 from collections.abc import Collection, Sequence
@@ -9,7 +9,7 @@ Certificate = dict[str, Any]
 
 
 class Guard(NamedTuple):
-    """The rules for a certificate. An empty rule lets everybody pass."""
+    """The rules for a certificate. An empty rule allows all."""
 
     common_names: Collection[str] = ()
     """One of these must be the common name."""

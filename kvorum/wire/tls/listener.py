@@ -1,6 +1,6 @@
 """A listener for TLS, or for TLS and plain connections on one port.
 
-Event loops can listen for TLS themselves, but keep the files of the first day, and say nothing of whom they refuse.
+An event loop's own TLS listener would neither reload certificates nor log rejected handshakes.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ _HANDSHAKE_RECORD: Final = b"\x16"
 
 
 class RejectionLog:
-    """Tells the log who was not let in, at a limited rate: one line of the same host and reason in `LOG_INTERVAL_S`."""
+    """Logs rejected connections, once per host and reason in `LOG_INTERVAL_S`."""
 
     def __init__(self, log: Logger, text: str, now: Callable[[], float]) -> None:
         self._log = log
@@ -179,7 +179,7 @@ class TlsListener:
             if isinstance(error, HandshakeFailed) and error.alert:
                 with contextlib.suppress(OSError):  # it has gone already
                     os.write(spare, error.alert)
-            self._refusals.tell(remote, str(error) or "the connection was closed within the handshake")
+            self._refusals.tell(remote, str(error) or "the connection was closed during the handshake")
             connection.close()
         except asyncio.CancelledError:
             connection.close()

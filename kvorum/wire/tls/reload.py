@@ -1,7 +1,6 @@
-"""Files that are renewed while they are in use: what was made from them is made anew once they have changed.
+"""Reloads TLS contexts when their files change, so that certificates can be rotated without a restart.
 
-A look costs one stat(2) a file. What cannot be made, because only half of the files is written yet, leaves in use what
-was made before.
+A check costs one stat(2) per file. While the files are unusable, as in the middle of a rotation, the old context stays.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ and let the server read it afterwards. None for one that is not there."""
 
 
 class Reloadable(Generic[T]):
-    """What `make` makes from files, as new as they are."""
+    """The result of `make`, rebuilt whenever its files change."""
 
     def __init__(
         self, paths: Iterable[str], make: Callable[[], T], log: Log, now: Callable[[], float] = time.monotonic
@@ -69,7 +68,7 @@ class Reloadable(Generic[T]):
 
 
 class ReloadingContext(ssl.SSLContext):
-    """For whoever keeps one context for all its connections: each begins with the newest."""
+    """An SSL context that uses the newest files for each new connection."""
 
     _contexts: Reloadable[ssl.SSLContext]
 

@@ -73,13 +73,13 @@ def test_a_range_must_be_named(db):
 
 def test_wrong_arguments_are_named(db):
     for wrong, call in {
-        "a lease is its number": lambda: db.put("a", "x", lease="x"),
-        "an operation is Put": lambda: db.txn(then=["a"]),
-        "a condition is made of Key": lambda: db.txn(when=[True]),
+        "a lease must be an ID": lambda: db.put("a", "x", lease="x"),
+        "an operation must be Put": lambda: db.txn(then=["a"]),
+        "a condition must be built with Key": lambda: db.txn(when=[True]),
     }.items():
         with pytest.raises(TypeError, match=wrong):
             call()
-    with pytest.raises(ValueError, match="sort is one of key"):
+    with pytest.raises(ValueError, match="sort must be one of key"):
         db.range(prefix="", sort="name")
     with pytest.raises(InvalidRequest, match=r"larger than max|too large"):  # and not that the server is busy
         db.put("a", "x" * 3_000_000)
@@ -220,7 +220,7 @@ def test_the_same_with_asyncio(server):
         ({"endpoints": []}, "no endpoints"),
         ({"endpoints": "ftp://a"}, "unknown scheme"),
         ({"endpoints": ["http://a:1", "https://b:1"]}, "all must be the same"),
-        ({"user": "a"}, "belong together"),
+        ({"user": "a"}, "must be given together"),
     ],
 )
 def test_what_does_not_fit_together(arguments, wrong):

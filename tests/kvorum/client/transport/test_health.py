@@ -34,10 +34,10 @@ def test_streams_hear_why_their_connection_is_left(server):
         watch = channel.stream(WATCH)
         await watch.send(WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString())
         await watch.read()
-        channel.drop("it does not serve any more")
+        channel.drop("the endpoint is unhealthy")
         with pytest.raises(RpcError) as ended:
             await watch.read()
-        assert (ended.value.code, ended.value.text) == (Code.UNAVAILABLE, "it does not serve any more")
+        assert (ended.value.code, ended.value.text) == (Code.UNAVAILABLE, "the endpoint is unhealthy")
         await channel.close()
 
     asyncio.run(scenario())

@@ -37,7 +37,7 @@ def encrypted(key: Path, form: serialization.PrivateFormat) -> bytes:
 PAIRS: dict[str, tuple[Callable[[Files, Files], tuple[bytes, bytes]], str]] = {
     "another certificate's key": (
         lambda one, two: (one.certificate.read_bytes(), two.key.read_bytes()),
-        "cannot use {key}: the private key belongs to another certificate than that in {certificate}",
+        "cannot use {key}: the private key does not match the certificate in {certificate}",
     ),
     "an encrypted key": (
         lambda one, _: (one.certificate.read_bytes(), encrypted(one.key, serialization.PrivateFormat.PKCS8)),
@@ -68,11 +68,11 @@ PAIRS: dict[str, tuple[Callable[[Files, Files], tuple[bytes, bytes]], str]] = {
     ),
     "half a certificate": (
         lambda one, _: (one.certificate.read_bytes()[:300], one.key.read_bytes()),
-        "cannot use {certificate}: it is damaged or cut off",
+        "cannot use {certificate}: it is corrupt or truncated",
     ),
     "half a key": (
         lambda one, _: (one.certificate.read_bytes(), one.key.read_bytes()[:90]),
-        "cannot use {key}: it is damaged or cut off",
+        "cannot use {key}: it is corrupt or truncated",
     ),
 }
 
@@ -125,4 +125,4 @@ def test_lists_of_revoked_certificates(ours: Authority, one: Files, two: Files, 
     for garbage in (b"", b"garbage", ours.revoked(one.certificate)[:200], one.certificate.read_bytes()):
         with pytest.raises(UnusableFile) as raised:
             read(garbage)
-        assert str(raised.value) == f"cannot use {path}: it is no list of revoked certificates"
+        assert str(raised.value) == f"cannot use {path}: it is not a certificate revocation list (CRL)"

@@ -177,8 +177,8 @@ def test_what_is_no_handshake(run: Any, shown: Files, monkeypatch: pytest.Monkey
     async def test() -> None:
         async with listening(shown, lambda: server_context(shown.certificate, shown.key)) as place:
             for said, reason in [
-                (b"GET / HTTP/1.1\r\n\r\n", "the other end does not speak TLS"),
-                (None, "the connection was closed within the handshake"),
+                (b"GET / HTTP/1.1\r\n\r\n", "the peer does not use TLS"),
+                (None, "the connection was closed during the handshake"),
                 (b"", "SSL handshake is taking longer than 0.1 seconds: aborting the connection"),
             ]:
                 with await place.connect() as connection:
