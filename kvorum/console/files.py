@@ -71,6 +71,16 @@ def files(served: ServerKind) -> Mapping[str, File]:
     return found
 
 
+def redirect_browser(request: Request) -> bool:
+    """Redirect a browser from `/` to the console. Returns whether it did; other clients get etcd's 404."""
+    if request.path != "/" or request.method not in ("GET", "HEAD"):
+        return False
+    if "text/html" not in (request.header(b"accept") or "").lower():
+        return False
+    request.respond(302, ((b"Location", f"{ROOT}/".encode()), NO_STORE), b"")
+    return True
+
+
 def send_file(request: Request, served: ServerKind) -> None:
     """Answers a GET for a path below the root."""
     file = files(served).get(request.path)

@@ -12,7 +12,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum import errors
-from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, send_file
+from kvorum.console.files import GUARDS, NO_STORE, ROOT, ServerKind, redirect_browser, send_file
 from kvorum.errors import ApiError, Code, Status
 from kvorum.json.call import JsonHead, metadata_of, refuse
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
@@ -58,7 +58,8 @@ class ConsoleHttp:
             else:
                 self._gateway.handle(request)
         elif not request.path.startswith(f"{ROOT}/"):
-            self._pages.handle(exchange)
+            if not redirect_browser(request):
+                self._pages.handle(exchange)
         elif not request.only("GET"):
             pass
         elif request.path == USE:

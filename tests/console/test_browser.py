@@ -346,6 +346,31 @@ def test_members_stand_in_the_order_of_their_names_with_what_the_quota_counts(pa
     assert page.get_by_label("50 % of the quota").count() == 4
 
 
+def test_plots_have_axes_current_values_and_values_on_hover(page):
+    samples = [{"at": 5000 + 10 * index, "keys": keys} for index, keys in enumerate((11, 35, 23))]
+    members = [member("a", samples=samples), member("b", "timed out", samples=[{"at": 1000, "keys": 900}])]
+    page.route("**/console/api/cluster?*", lambda route: route.fulfill(json={"self": "a", "members": members}))
+    page.goto("#/cluster")
+    plot = page.get_by_role("figure").filter(has_text="Keys")
+    plot.get_by_text("a 23").wait_for()
+    plot.get_by_text("b \u2013").wait_for()
+    assert plot.locator(".y-axis").inner_text().split() == ["40", "20", "0"], "samples over 30 minutes old are ignored"
+    assert plot.locator(".line-0").get_attribute("d") == "M0.0 725.0h0L500.0 125.0L1000.0 425.0"
+    plot.get_by_role("img").hover()
+    plot.get_by_text("a 35").wait_for()
+    page.mouse.move(0, 0)
+    plot.get_by_text("a 23").wait_for()
+
+
+def test_the_root_redirects_only_browsers_to_the_console(page, cluster, tenants_port):
+    for root in (f"http://{cluster.members[0].address}/", f"http://localhost:{tenants_port}/"):
+        page.goto(root)
+        assert page.url == f"{root}console/"
+        assert page.request.get(root).status == 404
+        assert page.request.post(root, headers={"Accept": "text/html"}).status == 404
+        assert page.request.get(f"{root}other", headers={"Accept": "text/html"}).status == 404
+
+
 def test_a_phone_has_room_for_every_page(browser, cluster, api):
     api(PutRequest(key=b"phone/" + b"long" * 50, value=json.dumps({"a": "b" * 500}).encode()))
     context = browser.new_context(

@@ -50,7 +50,7 @@ export async function open(main, signal) {
     const names = new Map(members.map((one) => [one.id, one.name || one.id]));
     const alarms = new Set(answering.flatMap((one) => one.alarms));
     const line = (name) =>
-      members.map((one) => ({ name: names.get(one.id), points: samples.get(one.id).map((sample) => [sample.at, sample[name]]), isSilent: !!one.error }));
+      members.map((one) => ({ name: names.get(one.id), points: samples.get(one.id).map((sample) => [sample.at, sample[name]]), isDown: !!one.error }));
     const silent = voters.filter((one) => one.error).length;
     const spare = voters.length - silent - (Math.floor(voters.length / 2) + 1); // so many more may be lost
     const focused = place.contains(document.activeElement) ? document.activeElement.dataset.act : "";
@@ -87,7 +87,7 @@ export async function open(main, signal) {
         plot("Writes per second", line("writes"), rate),
         plot("Watchers", line("watchers"), count),
         plot("Events sent per second", line("events"), rate),
-        plot("Store on disk", line("db_size"), size),
+        plot("Store on disk", line("db_size"), size, 1024),
         plot("Keys", line("keys"), count),
       ),
     );

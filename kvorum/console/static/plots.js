@@ -1,85 +1,89 @@
-// Lines over the last half hour, one for each member, as SVG.
+// Time series plots in SVG, with one line per member.
 
 import { h, s, fill } from "/console/dom.js";
 
-const WIDTH = 460;
-const HEIGHT = 120;
-const SPAN_S = 1800;
+const SIDE = 1000; // of the view box, which is stretched to fit
+const MIN_SPAN_S = 10;
+const MAX_SPAN_S = 1800;
+const MAX_GAP_S = 45;
+
+const clock = (at) => new Date(at * 1000).toLocaleTimeString("en-GB");
 
 /**
- * `lines`: [{name, points: [[unix seconds, number or null]], isSilent}]; what is silent has no number of now. `format`
- * makes a number readable.
+ * `lines` is [{name, points: [[Unix seconds, number or null]], isDown}]; a line that is down has no current value.
+ * `format` turns a value into text. `base` is the ratio between its units: 1024 for bytes.
  */
-export function plot(title, lines, format) {
-  const now = Math.max(0, ...lines.flatMap((line) => line.points.slice(-1).map(([at]) => at)));
-  const numbers = lines.flatMap((line) => line.points.map(([, number]) => number)).filter((number) => number != null);
-  const top = niceTop(Math.max(0, ...numbers));
-  const x = (at) => WIDTH * (1 - (now - at) / SPAN_S);
-  const y = (number) => HEIGHT - 4 - (HEIGHT - 14) * (number / top);
-  const figure = h("figure", { className: "plot" });
-  const last = lines
-    .filter((line) => !line.isSilent)
-    .map((line) => [line.name, line.points.at(-1)?.[1]])
-    .filter(([, number]) => number != null)
-    .map(([name, number]) => (lines.length > 1 ? `${name}: ${format(number)}` : format(number)));
-  const label = `${title}, now ${last.join(", ") || "unknown"}`;
-  const value = h("output", {}, last.length === 1 ? last[0] : "");
-  const cursor = s("line", { class: "cursor", y1: 0, y2: HEIGHT, x1: -9, x2: -9 });
+export function plot(title, lines, format, base = 1000) {
+  const end = Math.max(0, ...lines.map((line) => line.points.at(-1)?.[0] ?? 0));
+  const series = lines.map((line) => line.points.filter(([at]) => at >= end - MAX_SPAN_S));
+  const points = series.flat();
+  const values = points.map(([, value]) => value).filter((value) => value != null);
+  const time = h("output", {});
+  const figure = (...body) => h("figure", { className: "plot" }, h("figcaption", {}, h("span", {}, title), time), body);
+  if (!values.length) return figure(h("p", { className: "empty" }, "No data yet. Members take a sample every 10 seconds."));
+
+  const start = Math.min(end - MIN_SPAN_S, ...points.map(([at]) => at));
+  const top = axisTop(Math.max(...values), base);
+  const ticks = [top, top / 2, 0];
+  const x = (at) => (SIDE * (at - start)) / (end - start);
+  const y = (value) => SIDE * (1 - value / top);
+  const current = lines.map((line, index) => (line.isDown ? null : series[index].at(-1)));
+  const text = (point) => (point?.[1] == null ? "–" : format(point[1]));
+  const label = `${title}, now ${lines.map((line, index) => `${line.name}: ${text(current[index])}`).join(", ")}`;
+  const legend = h("ul", { className: "legend" });
+  const cursor = s("path", { class: "cursor" });
   const picture = s(
     "svg",
-    { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img", "aria-label": label, preserveAspectRatio: "none" },
-    [0.5, 1].map((part) => s("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(top * part), y2: y(top * part) })),
-    lines.map((line, place) => s("path", { class: `line line-${place % 8}`, d: path(line.points, x, y) })),
+    { viewBox: `0 0 ${SIDE} ${SIDE}`, role: "img", "aria-label": label, preserveAspectRatio: "none" },
+    ticks.map((tick) => s("path", { class: "grid", d: `M0 ${y(tick)}H${SIDE}` })),
+    series.map((one, index) => s("path", { class: `line line-${index % 8}`, d: path(one, x, y) })),
     cursor,
   );
-  const show = (event) => {
+
+  /** Shows the values at a time, or the current ones for null. */
+  function show(at) {
+    const shown = at === null ? current : series.map((one) => nearest(one, at, MAX_GAP_S / 2));
+    cursor.setAttribute("d", at === null ? "" : `M${x(at)} 0V${SIDE}`);
+    fill(time, at === null ? "now" : clock(at));
+    fill(legend, lines.map((line, index) => h("li", {}, h("span", { className: `dot dot-${index % 8}` }), `${line.name} `, h("b", {}, text(shown[index])))));
+  }
+  // pointerenter also fires on a tap, and when a refresh replaces the plot under the pointer.
+  picture.onpointerenter = picture.onpointermove = (event) => {
     const box = picture.getBoundingClientRect();
-    const at = now - SPAN_S * (1 - (event.clientX - box.left) / box.width);
-    const near = lines.map((line) => [line.name, nearest(line.points, at)]).filter(([, point]) => point?.[1] != null);
-    if (!near.length) return;
-    cursor.setAttribute("x1", x(near[0][1][0]));
-    cursor.setAttribute("x2", x(near[0][1][0]));
-    const time = new Date(near[0][1][0] * 1000).toLocaleTimeString("en-GB");
-    fill(value, `${time}  ${near.map(([name, [, number]]) => (lines.length > 1 ? `${name} ${format(number)}` : format(number))).join("  ")}`);
+    show(nearest(points, start + ((end - start) * (event.clientX - box.left)) / box.width, Infinity)[0]);
   };
-  const hide = () => {
-    cursor.setAttribute("x1", -9);
-    cursor.setAttribute("x2", -9);
-    fill(value, last.length === 1 ? last[0] : "");
-  };
-  picture.addEventListener("pointermove", show);
-  picture.addEventListener("pointerleave", hide);
-  figure.append(
-    h("figcaption", {}, h("span", {}, title), value),
-    numbers.length ? picture : h("p", { className: "empty" }, "No figures yet: the first come within 20 seconds."),
-    h("div", { className: "scale" }, h("span", {}, "30 min ago"), h("span", {}, `up to ${format(top)}`), h("span", {}, "now")),
-  );
-  return figure;
+  picture.onpointerleave = () => show(null);
+  show(null);
+  const axis = (className, labels) => h("div", { className }, labels.map((one) => h("span", {}, one)));
+  const yAxis = axis("y-axis", ticks.map((tick) => format(tick).replace(/\.0+\b/, "")));
+  return figure(h("div", { className: "chart" }, yAxis, picture, axis("x-axis", [start, end].map(clock))), legend);
 }
 
-/** Points that lack a number, or are far apart, break the line. */
+/** A missing value or a long gap breaks the line. */
 function path(points, x, y) {
   let text = "";
   let before = null;
-  for (const [at, number] of points) {
-    if (number == null) before = null;
+  for (const [at, value] of points) {
+    if (value == null) before = null;
     else {
-      const place = `${x(at).toFixed(1)} ${y(number).toFixed(1)}`;
-      text += before !== null && at - before < 45 ? `L${place}` : `M${place}h0`; // h0: a point alone is a dot
+      const position = `${x(at).toFixed(1)} ${y(value).toFixed(1)}`;
+      text += before !== null && at - before < MAX_GAP_S ? `L${position}` : `M${position}h0`; // h0 draws a single point as a dot
       before = at;
     }
   }
   return text;
 }
 
-function nearest(points, at) {
+function nearest(points, at, within) {
   let best = null;
-  for (const point of points) if (!best || Math.abs(point[0] - at) < Math.abs(best[0] - at)) best = point;
+  for (const point of points) if (Math.abs(point[0] - at) < (best ? Math.abs(best[0] - at) : within)) best = point;
   return best;
 }
 
-function niceTop(number) {
-  if (number <= 0) return 1;
-  const unit = 10 ** Math.floor(Math.log10(number));
-  return [1, 2, 3, 5, 10].find((times) => times * unit >= number) * unit;
+/** A round number of at least `value` whose half is round too. */
+function axisTop(value, base) {
+  if (value <= 2) return 2;
+  const unit = base ** Math.floor(Math.log(value) / Math.log(base));
+  const step = unit * 10 ** Math.floor(Math.log10(value / unit));
+  return 2 * step * Math.ceil(value / (2 * step));
 }

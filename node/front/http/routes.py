@@ -12,6 +12,7 @@ import orjson
 
 from kvorum import API_VERSION
 from kvorum.console.files import ROOT as CONSOLE_ROOT
+from kvorum.console.files import redirect_browser
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
 from kvorum.node.front.console.routes import Console
@@ -208,7 +209,7 @@ class ClientHttp:
             self._gateway.handle(request)
         elif self._console is not None and request.path.startswith(f"{CONSOLE_ROOT}/"):
             self._console.serve(request)
-        else:
+        elif self._console is None or not redirect_browser(request):
             self._pages.serve(request)
 
 
