@@ -141,8 +141,8 @@ id:
     stored = "\x12\x19" + "\x0a\x03\x0a\x01a" + "\x10\x81\x80\x80\x80\x80\x80\x80\x10" + "\x18" + "\xff" * 9 + "\x01"
     as_fields = 'apiVersion: v1\nkind: ""\nmetadata:\n  name: a\nfield 2: 9007199254740993\nfield 3: -1'
     script = """async ([value, way]) => {
-        const { textIn, waysOf } = await import("/console/values.js");
-        return textIn(waysOf(value), way);
+        const { textIn, formatsOf } = await import("/console/values.js");
+        return textIn(formatsOf(value), way);
     }"""
     for value, way, shown in (
         (written, "JSON", ["JSON", indented]),
@@ -190,7 +190,7 @@ def test_the_keyboard_alone_is_enough_to_change_a_value(page, api):
 
 def test_a_key_is_made_and_a_prefix_deleted_only_with_its_number(page, api):
     page.goto("#/keys?in=new/")
-    page.get_by_text("No key begins so.").wait_for()
+    page.get_by_text("No keys with this prefix.").wait_for()
     page.get_by_role("button", name="New key").click()
     page.get_by_label("Key", exact=True).fill("new/\\x00a")
     page.get_by_label("Value", exact=True).fill("1")
@@ -198,13 +198,13 @@ def test_a_key_is_made_and_a_prefix_deleted_only_with_its_number(page, api):
     page.get_by_text("Created.").wait_for()
     assert api(RangeRequest(key=b"new/\x00a")).count == 1
     api(PutRequest(key=b"new/b"))
-    page.get_by_role("button", name="Delete all here").click()
+    page.get_by_role("button", name="Delete range").click()
     page.get_by_role("heading", name="Delete 2 keys?").wait_for()
-    page.get_by_label("How many keys").fill("1")
+    page.get_by_label("Number of keys").fill("1")
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     page.get_by_text("nothing was deleted").wait_for()
-    page.get_by_role("button", name="Delete all here").click()
-    page.get_by_label("How many keys").fill("2")
+    page.get_by_role("button", name="Delete range").click()
+    page.get_by_label("Number of keys").fill("2")
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     page.get_by_text("2 deleted.").wait_for()
     assert api(RangeRequest(key=b"new/", range_end=b"new0")).count == 0
@@ -219,15 +219,15 @@ def test_a_range_is_deleted_only_as_it_was_counted(page, api):
     assert page.get_by_label("Prefix or range").input_value() == "range/a..range/c"
 
     def delete(number, meanwhile=None):
-        page.get_by_role("button", name="Delete all here").click()
-        page.get_by_text("All from range/a up to range/c, which is not one of them.").wait_for()
+        page.get_by_role("button", name="Delete range").click()
+        page.get_by_text("All keys from range/a up to range/c (exclusive).").wait_for()
         if meanwhile:
             api(PutRequest(key=meanwhile))
-        page.get_by_label("How many keys").fill(number)
+        page.get_by_label("Number of keys").fill(number)
         page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
     delete("2", meanwhile=b"range/aa")
-    page.get_by_text("Nothing was deleted: somebody has written here").wait_for()
+    page.get_by_text("Nothing was deleted: another client has written to this range").wait_for()
     page.locator(".keys li").nth(2).wait_for()
     delete("3", meanwhile=b"range/c")
     page.get_by_text("3 deleted.").wait_for()
@@ -237,7 +237,7 @@ def test_a_range_is_deleted_only_as_it_was_counted(page, api):
 def test_live_events_are_not_lost_in_a_pause(page, api):
     with page.expect_response("**/v3/watch"):  # it begins when the watch is there
         page.goto("#/live?in=live/")
-    page.get_by_text("Nothing has happened yet.").wait_for()
+    page.get_by_text("No events yet.").wait_for()
     api(PutRequest(key=b"live/first"))
     page.locator(".events li").filter(has_text="live/first").wait_for()
     page.get_by_role("button", name="Pause").click()
@@ -245,7 +245,7 @@ def test_live_events_are_not_lost_in_a_pause(page, api):
         api(PutRequest(key=b"live/%d" % number, value=b"v"))
     page.wait_for_timeout(300)
     assert page.locator(".events li").filter(has_text="live/49").count() == 0
-    page.get_by_role("button", name="Go on").click()
+    page.get_by_role("button", name="Resume").click()
     page.get_by_text("51 events").wait_for()
     page.get_by_label("Search").fill("live/7")
     page.locator(".events li").filter(has_text="live/8").wait_for(state="detached")
@@ -285,7 +285,7 @@ def test_a_member_that_does_not_answer_is_said_to(page, cluster):
     page.locator(".state.lead").wait_for()
     cluster.members[2].kill()
     try:
-        page.get_by_text("1 of 3 voting members does not answer").wait_for()
+        page.get_by_text("1 of 3 voting members is not responding").wait_for()
         assert page.locator(".state.bad").count() == 1
     finally:
         cluster.members[2].start()
@@ -304,7 +304,7 @@ def member(name, error="", **said):
         (
             [member("a", "timed out", term=3, leader="a"), member("b", term=4, leader="b"), member("c", term=4)],
             ["b"],
-            "If one more is lost, nothing can be written.",
+            "One more failure loses quorum and stops writes.",
         ),
         (
             [member("a", term=3, leader="a"), member("b", term=4, leader="b"), member("c", term=4, leader="b")],
@@ -314,12 +314,12 @@ def member(name, error="", **said):
         (
             [member("a", "timed out", term=3, leader="a"), member("b", "timed out"), member("c")],
             [],
-            "No leader is known: nothing can be written",
+            "No leader: writes fail",
         ),
         (
             [member("a", "timed out"), member("b", "timed out"), member("c", leader="c")],
             ["c"],
-            "2 of 3 voting members do not answer. If they are lost, nothing can be written.",
+            "2 of 3 voting members are not responding. If they are down, quorum is lost and writes fail.",
         ),
         ([member("a", None), member("b", None), member("c", None)], [], ""),
     ],
@@ -394,9 +394,9 @@ def test_a_tenant_sees_its_use_and_its_keys(page, api, tenants_port):
     for key in (b"alpha/a", b"alpha/b", b"others/c"):
         api(PutRequest(key=key))
     page.goto(f"http://localhost:{tenants_port}/console/")
-    page.get_by_role("heading", name="Use of alpha").wait_for()
+    page.get_by_role("heading", name="Usage of alpha").wait_for()
     assert page.get_by_role("row").filter(has_text="Keys").first.get_by_role("cell").all_inner_texts() == ["2", "2"]
-    assert page.get_by_role("navigation").inner_text().split() == ["Use", "Keys", "Live", "Leases"]
+    assert page.get_by_role("navigation").inner_text().split() == ["Usage", "Keys", "Live", "Leases"]
     page.get_by_role("link", name="Keys").click()
     page.locator(".keys li").nth(1).wait_for()
     assert page.locator(".keys li").all_inner_texts() == ["a", "b"]
@@ -436,19 +436,19 @@ def test_users_log_in_and_see_what_they_may(page, api, tenants_port):
     page.get_by_label("Name").fill("readers")
     page.get_by_role("button", name="Add").click()
     readers = page.get_by_role("article").filter(has=page.get_by_role("heading", name="readers", exact=True))
-    readers.get_by_role("button", name="Give a right").click()
-    page.get_by_role("combobox", name="Right").select_option("READ")
+    readers.get_by_role("button", name="Grant permission").click()
+    page.get_by_role("combobox", name="Permission").select_option("READ")
     page.get_by_label("Key", exact=True).fill("mine/")
-    page.get_by_role("button", name="Give", exact=True).click()
+    page.get_by_role("button", name="Grant", exact=True).click()
     readers.get_by_text("read mine/…").wait_for()
     for name, role in (("root", "root"), ("reader", "readers")):
         card = page.get_by_role("article").filter(has=page.get_by_role("heading", name=name, exact=True)).first
-        card.get_by_role("button", name="Give a role").click()
+        card.get_by_role("button", name="Grant role").click()
         page.get_by_role("combobox", name="Role").select_option(role)
-        page.get_by_role("button", name="Give", exact=True).click()
+        page.get_by_role("button", name="Grant", exact=True).click()
         card.locator(".tags").get_by_text(role, exact=True).wait_for()
-    page.get_by_role("button", name="Ask for a login").click()
-    page.get_by_role("dialog").get_by_role("button", name="Ask").click()
+    page.get_by_role("button", name="Enable authentication").click()
+    page.get_by_role("dialog").get_by_role("button", name="Enable").click()
 
     def log_in(name, password):
         page.get_by_label("User").fill(name)
@@ -463,7 +463,7 @@ def test_users_log_in_and_see_what_they_may(page, api, tenants_port):
     page.locator(".state.lead").wait_for()
     assert page.locator(".state.bad").count() == 0
     page.goto("#/keys?in=others/")
-    page.get_by_text("Your roles allow to").wait_for()
+    page.get_by_text("Your roles allow you to").wait_for()
     page.get_by_role("link", name="mine/…").click()
     page.get_by_role("link", name="a", exact=True).click()
     page.locator(".details pre").wait_for()
@@ -471,12 +471,12 @@ def test_users_log_in_and_see_what_they_may(page, api, tenants_port):
     page.goto(f"http://127.0.0.1:{tenants_port}/console/#/keys?key=a")
     log_in("reader", "reader-secret")
     page.locator(".details pre").wait_for()
-    page.get_by_role("link", name="Use").click()
-    page.get_by_role("heading", name="Use of readers").wait_for()
+    page.get_by_role("link", name="Usage").click()
+    page.get_by_role("heading", name="Usage of readers").wait_for()
     page.goto(members)
     page.get_by_role("button", name="Log out").click()
     log_in("root", "root-secret")  # and goes on at once: what is refused meanwhile does not log out again
     page.goto("#/users")
-    page.get_by_role("button", name="Let everybody in").click()
-    page.get_by_role("dialog").get_by_role("button", name="Let them in").click()
-    page.get_by_role("button", name="Ask for a login").wait_for()
+    page.get_by_role("button", name="Disable authentication").click()
+    page.get_by_role("dialog").get_by_role("button", name="Disable").click()
+    page.get_by_role("button", name="Enable authentication").wait_for()

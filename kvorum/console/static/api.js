@@ -1,4 +1,4 @@
-// Calls to the server, a member or a proxy, as JSON; keys and values are strings with one character a byte (see bytes.js).
+// JSON calls to a member or proxy. Keys and values are binary strings (see bytes.js).
 
 import { after, fromBase64, toBase64 } from "/console/bytes.js";
 
@@ -14,12 +14,12 @@ export class ApiError extends Error {
   }
 }
 
-/** Set by the app: called when the server wants a login, with what it says of the one there was. */
+/** Set by the app. Called when the server requires a login, with the reason why the previous one is invalid. */
 export const on = { login: () => {} };
 
 export const user = () => sessionStorage.getItem(USER);
 
-/** What a refused call says; `token` is the one that it was made with. */
+/** The error of a rejected call that was made with `token`. */
 async function refused(reply, token) {
   let text = await reply.text();
   let code = reply.status;
@@ -28,7 +28,7 @@ async function refused(reply, token) {
     text = said.message ?? said.error ?? text;
     code = said.code ?? code;
   } catch {
-    // plain text, as the pages answer
+    // other HTTP endpoints respond in plain text
   }
   return checkLogin(new ApiError(code, text.trim() || `HTTP ${reply.status}`), token);
 }
@@ -43,7 +43,7 @@ function checkLogin(error, token) {
   return error;
 }
 
-/** The reply to a request that was granted; else throws an ApiError. */
+/** Returns a successful response, or throws an ApiError. */
 async function ask(path, options) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: token }) };
@@ -53,11 +53,11 @@ async function ask(path, options) {
       reply = await fetch(path, { headers, ...options });
     } catch (error) {
       if (error.name === "AbortError") throw error;
-      throw new ApiError(14, "The server does not answer.");
+      throw new ApiError(14, "The server is not responding.");
     }
     if (reply.ok) return reply;
     const error = await refused(reply, token);
-    // A tenant may make so many calls a second. What is over that was not done, and may be done a little later.
+    // A call over the tenant's rate limit was not executed, so it is safe to retry.
     if (tries === MOST_TRIES || !/over its limit: requests_per_second/.test(error.message)) throw error;
     await pause(tries * 500, options.signal);
   }
@@ -65,7 +65,7 @@ async function ask(path, options) {
 
 const send = (path, request, signal) => ask(`/v3/${path}`, { method: "POST", body: JSON.stringify(request), signal });
 
-/** Waits; ends at once when the page is left. */
+/** Sleeps, but returns immediately when the user leaves the page. */
 export function pause(ms, signal) {
   return new Promise((resolve) => {
     const timer = setTimeout(resolve, ms);
@@ -73,12 +73,12 @@ export function pause(ms, signal) {
   });
 }
 
-/** One call: the path below /v3/, and the request as the API has it. */
+/** Makes a unary call to a path under /v3/. */
 export async function call(path, request = {}, signal = undefined) {
   return (await send(path, request, signal)).json();
 }
 
-/** What the console's own pages tell. */
+/** Fetches one of the console's own endpoints. */
 export async function get(path, signal = undefined) {
   return (await ask(`/console/api/${path}`, { signal })).json();
 }
@@ -105,7 +105,7 @@ function keyValue(kv) {
   };
 }
 
-/** Keys of a range [key, end); an empty end is the key alone. */
+/** Reads the range [key, end), or a single key if `end` is empty. */
 export async function range(key, end, options = {}, signal = undefined) {
   const request = { key: toBase64(key || "\0"), ...options };
   if (end) request.range_end = toBase64(end);
@@ -120,13 +120,13 @@ export async function range(key, end, options = {}, signal = undefined) {
 
 export const rangeOf = (prefix) => [prefix || "\0", prefix ? after(prefix) : "\0"];
 
-/** The key as it is now, or as it was at a revision; null if there was none. */
+/** Reads a key, optionally at a revision. Returns null if it does not exist. */
 export async function read(key, revision = 0) {
   const { kvs } = await range(key, "", revision ? { revision } : {});
   return kvs[0] ?? null;
 }
 
-/** Puts a value unless somebody else has changed the key since: `modified` is the revision that was shown, 0 for none. */
+/** Puts a value if the key's mod revision still equals `modified` (0: the key must not exist). */
 export async function put(key, value, modified, lease = "") {
   const operation = { key: toBase64(key), value: toBase64(value), ...(lease && { lease }) };
   return guarded(key, modified, { request_put: operation });
@@ -155,8 +155,8 @@ async function guarded(key, modified, operation) {
 }
 
 /**
- * Watches a range. `next()` gives the next replies' events, or null at the end: who does not ask for more holds the
- * stream up, and nothing is lost.
+ * Watches a range. `next()` returns the next events, or null at the end. Not calling it applies backpressure,
+ * so no event is lost.
  */
 export async function watch(key, end, start, signal) {
   const create = { key: toBase64(key || "\0"), prev_kv: true, ...(start && { start_revision: start }) };
@@ -184,7 +184,7 @@ export async function watch(key, end, start, signal) {
       const ended = results.find((one) => one.canceled);
       if (ended) {
         const compacted = Number(ended.compact_revision ?? 0);
-        const error = new ApiError(11, ended.cancel_reason || (compacted ? `history was compacted up to revision ${compacted}` : "the watch has ended"));
+        const error = new ApiError(11, ended.cancel_reason || (compacted ? `history was compacted up to revision ${compacted}` : "the watch was canceled"));
         error.compacted = compacted;
         throw checkLogin(error, token);
       }

@@ -1,4 +1,4 @@
-// Which page is shown, and the login.
+// Page routing and the login form.
 
 import * as api from "/console/api.js";
 import { fill, h } from "/console/dom.js";
@@ -11,7 +11,7 @@ const KEYS = [
 const PAGES = {
   member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"]],
   proxy: [["use", "Proxy"], ...KEYS, ["users", "Users"]],
-  tenants: [["use", "Use"], ...KEYS], // the cluster's users are not theirs
+  tenants: [["use", "Usage"], ...KEYS], // tenants cannot manage users
 }[document.documentElement.dataset.served];
 
 const main = document.getElementById("main");
@@ -31,7 +31,7 @@ async function route() {
   fill(who, api.user() && [h("span", { title: api.user() }, api.user()), h("button", { type: "button", onclick: () => (api.signOut(), signIn()) }, "Log out")]);
   const shown = h("div", { className: "page" });
   fill(main, shown);
-  if (wasInMain) main.focus({ preventScroll: true }); // what had the focus is gone
+  if (wasInMain) main.focus({ preventScroll: true }); // the focused element was removed
   try {
     const { open } = await import(`/console/${page[0]}.js`);
     await open(shown, signal, new URLSearchParams(query));
@@ -42,9 +42,9 @@ async function route() {
   }
 }
 
-/** Asks for a login; `reason` says why that of before does not count any more. */
+/** Shows the login form. `reason` explains why the previous login is no longer valid. */
 function signIn(reason = "") {
-  if (!reason && main.querySelector(".login")) return; // several calls were refused at once
+  if (!reason && main.querySelector(".login")) return; // several concurrent calls were rejected
   leaving.abort();
   leaving = new AbortController();
   const problem = h("p", { role: "alert", className: "problem" }, reason);
@@ -82,7 +82,7 @@ function signIn(reason = "") {
 api.on.login = signIn;
 window.addEventListener("hashchange", route);
 document.querySelector(".skip").addEventListener("click", (event) => {
-  event.preventDefault(); // the part after # says which page is shown
+  event.preventDefault(); // the URL fragment is used for routing
   main.focus();
 });
 route();

@@ -1,4 +1,4 @@
-// Keys and values are bytes. Here they are strings with one character a byte, which compare, cut and join as etcd's do.
+// Keys and values are binary strings (one character per byte), so they compare, slice and concatenate as in etcd.
 
 const strict = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const CONTROL = /[\u0000-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]/gu;
@@ -6,7 +6,7 @@ const CONTROL = /[\u0000-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u2
 export const fromBase64 = (text) => atob(text ?? "");
 export const toBase64 = (bytes) => btoa(bytes);
 
-/** Text as bytes of UTF-8. */
+/** Encodes text as UTF-8. */
 export function encode(text) {
   let bytes = "";
   const all = new TextEncoder().encode(text);
@@ -20,7 +20,7 @@ export function toArray(bytes) {
   return all;
 }
 
-/** The text that the bytes are, or null. */
+/** Decodes UTF-8. Returns null if it is invalid. */
 export function decode(bytes) {
   try {
     return strict.decode(toArray(bytes));
@@ -33,14 +33,14 @@ const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart
 const byte = (character) => `\\x${hex(character, 2)}`;
 const unseen = (character) => (character < "\x80" ? byte(character) : `\\u${hex(character, 4)}`);
 
-/** A key as one line that shows all there is in it: what cannot be seen, or would turn the line around, is escaped. */
+/** Renders a key on one line, escaping invisible and bidirectional control characters. */
 export function show(bytes) {
   const text = decode(bytes);
   if (text === null) return bytes.replaceAll("\\", "\\\\").replace(/[^\x20-\x7e]/g, byte);
   return text.replaceAll("\\", "\\\\").replace(CONTROL, unseen);
 }
 
-/** What `show` made, as bytes again. Throws for an escape that means nothing. */
+/** The inverse of `show`. Throws on an invalid escape. */
 export function read(text) {
   let bytes = "";
   let at = 0;
@@ -49,13 +49,13 @@ export function read(text) {
     if (match[1]) bytes += String.fromCharCode(parseInt(match[1], 16));
     else if (match[2]) bytes += encode(String.fromCharCode(parseInt(match[2], 16)));
     else if (match[3] === "\\") bytes += "\\";
-    else throw new Error(`“\\${match[3] ?? ""}” is no escape: write \\\\ for a backslash, \\xNN for a byte`);
+    else throw new Error(`“\\${match[3] ?? ""}” is not a valid escape: use \\\\ for a backslash, \\xNN for a byte`);
     at = match.index + match[0].length;
   }
   return bytes + encode(text.slice(at));
 }
 
-/** The end of the range of all keys that begin so. */
+/** The range end for a prefix. */
 export function after(prefix) {
   for (let at = prefix.length - 1; at >= 0; at--) {
     const code = prefix.charCodeAt(at);

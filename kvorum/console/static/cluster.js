@@ -1,4 +1,4 @@
-// The members: who leads, who answers, how they fare.
+// The Cluster page: leader, member health, alarms and metrics.
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
@@ -6,16 +6,16 @@ import { ask, button, fill, h, say } from "/console/dom.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
-const SOON_MS = 1000; // while the first answers of some are on their way
+const SOON_MS = 1000; // until every member has responded or failed once
 const KEPT = 180;
 
-const CURES = {
+const REMEDIES = {
   NOSPACE:
-    "The store is full: only reads and deletes go on. Compact old revisions, defragment each member or raise --quota-backend-bytes, then switch the alarm off.",
-  CORRUPT: "This member's data differ from the others'. Stop it, remove it from the cluster, and add it again with an empty data directory.",
+    "The storage quota is exceeded: only reads and deletes succeed. Compact old revisions, defragment each member or raise --quota-backend-bytes, then disarm the alarm.",
+  CORRUPT: "This member's data differs from that of the other members. Stop it, remove it from the cluster, and add it again with an empty data directory.",
 };
 
-/** Who leads, as those say who know of the newest term; "" if none of them knows. */
+/** The leader according to the members with the highest term, or "" if they know none. */
 function leaderOf(answering) {
   const term = Math.max(...answering.map((one) => one.term));
   return answering.find((one) => one.term === term && one.leader)?.leader ?? "";
@@ -23,7 +23,7 @@ function leaderOf(answering) {
 
 export async function open(main, signal) {
   const samples = new Map();
-  const place = h("div", {}, h("p", { className: "notice" }, "Asking the members …"));
+  const place = h("div", {}, h("p", { className: "notice" }, "Querying the members …"));
   main.append(h("h1", {}, "Cluster"), place);
   let since = 0;
 
@@ -35,7 +35,7 @@ export async function open(main, signal) {
       const last = known.at(-1)?.at ?? 0;
       samples.set(member.id, known.concat(member.samples.filter((one) => one.at > last)).slice(-KEPT));
     }
-    // The clocks of members differ, so some samples come twice.
+    // Member clocks differ, so some samples arrive twice.
     since = Math.max(0, Math.min(...cluster.members.filter((one) => one.error === "").map((one) => samples.get(one.id).at(-1)?.at ?? 0)));
     if (!Number.isFinite(since)) since = 0;
     draw(cluster);
@@ -52,21 +52,21 @@ export async function open(main, signal) {
     const line = (name) =>
       members.map((one) => ({ name: names.get(one.id), points: samples.get(one.id).map((sample) => [sample.at, sample[name]]), isDown: !!one.error }));
     const silent = voters.filter((one) => one.error).length;
-    const spare = voters.length - silent - (Math.floor(voters.length / 2) + 1); // so many more may be lost
+    const spare = voters.length - silent - (Math.floor(voters.length / 2) + 1); // further failures that the quorum tolerates
     const focused = place.contains(document.activeElement) ? document.activeElement.dataset.act : "";
     fill(
       place,
       [...alarms].map((alarm) => warning(alarm, names)),
-      !leader && (answering.length > 0 || members.every((one) => one.error !== null)) && h("p", { className: "alarm" }, "No leader is known: nothing can be written until most members reach each other."),
+      !leader && (answering.length > 0 || members.every((one) => one.error !== null)) && h("p", { className: "alarm" }, "No leader: writes fail until a quorum of members is connected."),
       silent > 0 &&
         leader &&
         h(
           "p",
           { className: "alarm mild" },
-          `${silent} of ${voters.length} voting members ${silent === 1 ? "does" : "do"} not answer. ` +
-            (spare > 0 ? "The cluster bears the loss of another one."
-              : spare === 0 ? "If one more is lost, nothing can be written."
-              : `If ${silent === 1 ? "it is" : "they are"} lost, nothing can be written.`),
+          `${silent} of ${voters.length} voting members ${silent === 1 ? "is" : "are"} not responding. ` +
+            (spare > 0 ? "The cluster can tolerate another failure."
+              : spare === 0 ? "One more failure loses quorum and stops writes."
+              : `If ${silent === 1 ? "it is" : "they are"} down, quorum is lost and writes fail.`),
         ),
       h(
         "div",
@@ -74,7 +74,7 @@ export async function open(main, signal) {
         h(
           "table",
           {},
-          h("thead", {}, h("tr", {}, ["Member", "State", "Version", "Round trip", "Applied", "Store", "Watchers", "Requests/s", ""].map((one) => h("th", { scope: "col" }, one)))),
+          h("thead", {}, h("tr", {}, ["Member", "State", "Version", "Round trip", "Applied index", "DB in use", "Watchers", "Requests/s", ""].map((one) => h("th", { scope: "col" }, one)))),
           h("tbody", {}, members.map((one) => row(one, leader, cluster, names))),
         ),
       ),
@@ -82,12 +82,12 @@ export async function open(main, signal) {
         "div",
         { className: "plots" },
         plot("Requests per second", line("requests"), rate),
-        plot("99 % of requests within", line("p99_ms"), (number) => `${number < 10 ? number.toFixed(1) : Math.round(number)} ms`),
-        plot("Half of requests within", line("p50_ms"), (number) => `${number < 10 ? number.toFixed(2) : Math.round(number)} ms`),
+        plot("Request latency, p99", line("p99_ms"), (number) => `${number < 10 ? number.toFixed(1) : Math.round(number)} ms`),
+        plot("Request latency, p50", line("p50_ms"), (number) => `${number < 10 ? number.toFixed(2) : Math.round(number)} ms`),
         plot("Writes per second", line("writes"), rate),
         plot("Watchers", line("watchers"), count),
         plot("Events sent per second", line("events"), rate),
-        plot("Store on disk", line("db_size"), size, 1024),
+        plot("DB size on disk", line("db_size"), size, 1024),
         plot("Keys", line("keys"), count),
       ),
     );
@@ -98,19 +98,19 @@ export async function open(main, signal) {
     const last = (member.error ? undefined : samples.get(member.id).at(-1)) ?? {};
     const isLeader = member.id === leader;
     const here = cluster.members.find((one) => one.id === cluster.self);
-    // Whoever of two members connected to the other knows how long a message takes.
+    // Only the member that opened the peer connection measures its round-trip time.
     const trip = member.error ? undefined : (here?.round_trips_ms?.[member.id] ?? member.round_trips_ms?.[here?.id]);
     const [stateName, kind] =
-      member.error === null ? ["asking …", ""]
-      : member.error ? ["no answer", "bad"]
+      member.error === null ? ["querying …", ""]
+      : member.error ? ["unreachable", "bad"]
       : isLeader ? ["leader", "lead"]
       : [member.learner ? "learner" : "follower", ""];
     const state = h("span", { className: `state ${kind}` }, stateName);
-    const full = member.quota ? member.db_in_use / member.quota : 0; // what is on disk counts for nothing
+    const full = member.quota ? member.db_in_use / member.quota : 0; // the quota ignores the size on disk
     return h(
       "tr",
       {},
-      h("th", { scope: "row" }, h("span", { className: `dot dot-${cluster.members.indexOf(member) % 8}` }), member.name || "(not started)", member.id === cluster.self && h("small", {}, " this one"), h("small", { className: "id" }, member.id), h("small", { className: "id" }, member.client_urls.join(" "))),
+      h("th", { scope: "row" }, h("span", { className: `dot dot-${cluster.members.indexOf(member) % 8}` }), member.name || "(not started)", member.id === cluster.self && h("small", {}, " this member"), h("small", { className: "id" }, member.id), h("small", { className: "id" }, member.client_urls.join(" "))),
       h("td", {}, state, member.error && h("small", { className: "id" }, member.error)),
       h("td", {}, member.release ? `${member.release} (API ${member.version})` : member.version ? `API ${member.version}` : ""),
       h("td", { className: "number" }, trip === undefined ? "" : `${trip.toFixed(1)} ms`),
@@ -129,9 +129,9 @@ export async function open(main, signal) {
     return h(
       "div",
       { className: "alarm" },
-      h("strong", {}, `${type}${name ? ` at ${name}` : ""}`),
-      ` ${CURES[type] ?? text} `,
-      button("Switch off", async () => {
+      h("strong", {}, `${type}${name ? ` on ${name}` : ""}`),
+      ` ${REMEDIES[type] ?? text} `,
+      button("Disarm", async () => {
         await api.call("maintenance/alarm", { action: "DEACTIVATE", member_id: id, alarm: type });
         await refresh();
       }, { "data-act": `alarm-${type}` }),
@@ -139,10 +139,10 @@ export async function open(main, signal) {
   }
 
   async function moveLeader(member, names) {
-    const yes = await ask("Move leadership", { text: `${names.get(member.id)} shall lead. Writes pause for some milliseconds.`, yes: "Move" });
+    const yes = await ask("Transfer leadership", { text: `${names.get(member.id)} will become the leader. Writes pause for a few milliseconds.`, yes: "Transfer" });
     if (!yes) return;
     await api.call("maintenance/transfer-leadership", { targetID: BigInt(`0x${member.id}`).toString() });
-    say("Leadership has moved.");
+    say("Leadership transferred.");
     await refresh();
   }
 

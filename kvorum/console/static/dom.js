@@ -1,4 +1,4 @@
-// Elements, made of text alone: whatever a key or a value contains stays text.
+// DOM helpers. They never parse HTML, so keys and values cannot inject markup.
 
 /** An element with properties, handlers (onclick …), attributes (aria-…, data-…, role) and children. */
 export function h(tag, given = {}, ...children) {
@@ -26,14 +26,14 @@ function add(element, children) {
   }
 }
 
-/** Puts these children in the place of all that is there. */
+/** Replaces the element's children. */
 export function fill(element, ...children) {
   element.replaceChildren();
   add(element, children);
   return element;
 }
 
-/** Says something for a few seconds, to screen readers too. */
+/** Shows a notification for a few seconds and announces it to screen readers. */
 export function say(text, kind = "") {
   const line = h("p", { className: `message ${kind}` }, text);
   const messages = document.getElementById("messages");
@@ -42,7 +42,7 @@ export function say(text, kind = "") {
   setTimeout(() => line.remove(), kind === "bad" ? 12000 : 5000);
 }
 
-/** Runs what a button does: it is off meanwhile, and what fails is said. */
+/** Wraps a button's action: disables the button while it runs and reports errors. */
 export function doing(action) {
   return async (event) => {
     const button = event?.currentTarget;
@@ -54,7 +54,7 @@ export function doing(action) {
     } finally {
       if (button) {
         button.disabled = false;
-        if (document.activeElement === document.body) button.focus({ preventScroll: true }); // what is off has no focus
+        if (document.activeElement === document.body) button.focus({ preventScroll: true }); // disabling it removed the focus
       }
     }
   };
@@ -65,7 +65,7 @@ export function button(text, action, given = {}) {
 }
 
 /**
- * Asks for something in a dialog. `fields` is a list of {name, label, type, value, options, required, help}; the answer
+ * Shows a form in a dialog. `fields` is a list of {name, label, type, value, options, required, help}; the result
  * is an object by name, or null.
  */
 export function ask(title, { text = "", fields = [], yes = "OK", danger = false, before } = {}) {

@@ -1,9 +1,9 @@
-// The keys, as a tree by "/" or as a list. Nothing loads more than a page, however many keys there are.
+// The Keys page: a tree split at "/", or a list. Keys are always loaded one page at a time.
 
 import * as api from "/console/api.js";
 import { after, count, decode, encode, read as unescape, show, size } from "/console/bytes.js";
 import { ask, button, doing, fill, h, say } from "/console/dom.js";
-import { difference, textIn, waysOf } from "/console/values.js";
+import { difference, textIn, formatsOf } from "/console/values.js";
 
 const PAGE = 100;
 const AT_ONCE = 200;
@@ -23,15 +23,15 @@ export async function open(main, signal, parameters) {
   const prefix = unescape(parameters.get("in") ?? "");
   const chosen = parameters.has("key") ? unescape(parameters.get("key")) : null;
   const view = parameters.get("view") === "list" ? "list" : "tree";
-  const to = parameters.has("to") ? unescape(parameters.get("to")) : null; // of a range; "" is one without an end
+  const to = parameters.has("to") ? unescape(parameters.get("to")) : null; // range end; "" means unbounded
   const end = to === null ? (prefix ? after(prefix) : "\0") : to || "\0";
   const which =
-    to === null ? `that begin with ${show(prefix)}`
-    : end === "\0" ? `from ${show(prefix)} on`
-    : `from ${show(prefix)} up to ${show(to)}, which is not one of them`;
+    to === null ? `with the prefix ${show(prefix)}`
+    : end === "\0" ? `from ${show(prefix)} onward`
+    : `from ${show(prefix)} up to ${show(to)} (exclusive)`;
   const list = h("ul", { className: "keys" });
   const total = h("output", { className: "total" });
-  const details = h("section", { className: "details", "aria-label": "The key that is shown", tabIndex: -1 });
+  const details = h("section", { className: "details", "aria-label": "Selected key", tabIndex: -1 });
   const search = h("input", { type: "search", id: "search", value: to === null ? show(prefix) : `${show(prefix)}..${show(to)}`, placeholder: "/registry/ or a..b", spellcheck: false, autocapitalize: "off" });
   const go = (text) => {
     const [from, to, ...rest] = text.split("..");
@@ -48,7 +48,7 @@ export async function open(main, signal, parameters) {
       h("button", { type: "submit" }, "Show"),
       h("span", { className: "choice" }, h("a", { href: place(prefix), "aria-current": view === "tree" ? "true" : null }, "Tree"), h("a", { href: place(prefix, "list"), "aria-current": view === "list" ? "true" : null }, "List")),
       button("New key", () => create(prefix)),
-      prefix && button("Delete all here", () => removeAll(prefix, end, which), { className: "danger" }),
+      prefix && button("Delete range", () => removeAll(prefix, end, which), { className: "danger" }),
     ),
     crumbs(prefix, view),
     h("div", { className: "columns" }, h("section", { "aria-label": "Keys" }, total, list), details),
@@ -57,7 +57,7 @@ export async function open(main, signal, parameters) {
   let shown = new AbortController();
   signal.addEventListener("abort", () => shown.abort(), { once: true });
 
-  /** Shows a key beside the list, which stays as it is, however far it was read. */
+  /** Shows a key beside the list without reloading the list. */
   async function choose(event, key) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return; // another tab or window
     event.preventDefault();
@@ -73,7 +73,7 @@ export async function open(main, signal, parameters) {
       if (!chosenSignal.aborted) fill(details, h("p", { className: "alarm" }, error.message));
       return;
     }
-    if (event.detail === 0) details.focus(); // the keyboard's way on from here
+    if (event.detail === 0) details.focus(); // keyboard navigation continues there
     else if (details.getBoundingClientRect().top < 0) details.scrollIntoView(); // above the list on a phone
   }
 
@@ -96,11 +96,11 @@ export async function open(main, signal, parameters) {
       }
     }
     if (page.next !== null) list.append(fill(more, button("More", () => load(page.next))));
-    else if (!list.children.length) list.append(h("li", { className: "empty" }, to !== null ? "No key is in this range." : prefix ? "No key begins so." : "There are no keys yet."));
+    else if (!list.children.length) list.append(h("li", { className: "empty" }, to !== null ? "No keys in this range." : prefix ? "No keys with this prefix." : "There are no keys yet."));
     countFolders(folders, signal);
   }
 
-  const showing = chosen === null ? fill(details, h("p", { className: "empty" }, "Choose a key to see its value.")) : showKey(details, chosen, shown.signal);
+  const showing = chosen === null ? fill(details, h("p", { className: "empty" }, "Select a key to see its value.")) : showKey(details, chosen, shown.signal);
   await Promise.all([load(prefix || "\0"), showing]);
 }
 
@@ -110,7 +110,7 @@ function crumbs(prefix, view) {
     const start = parts.length > 1 ? prefix.lastIndexOf("/", at - 1) + 1 : 0;
     parts.push(h("li", {}, h("a", { href: place(prefix.slice(0, at + 1), view) }, h("bdi", {}, show(prefix.slice(start, at + 1))))));
   }
-  return h("nav", { "aria-label": "Where this is" }, h("ol", { className: "crumbs" }, parts));
+  return h("nav", { "aria-label": "Breadcrumb" }, h("ol", { className: "crumbs" }, parts));
 }
 
 async function plainPage(from, end, signal) {
@@ -123,8 +123,8 @@ async function plainPage(from, end, signal) {
 }
 
 /**
- * What lies right below a prefix. What is in a folder is jumped over, so a million keys in it cost one question; where
- * one full folder follows the other, little is asked for at a time.
+ * Lists the direct children of a prefix. Folder contents are skipped, so a million keys cost one request.
+ * The request limit shrinks while large folders follow each other.
  */
 async function children(prefix, from, end, signal) {
   const entries = [];
@@ -156,7 +156,7 @@ function countFolders(folders, signal) {
       try {
         fill(number, count((await api.range(name, after(name), { count_only: true }, signal)).count));
       } catch {
-        return; // the page has gone, or its user may not look there
+        return; // the user left the page or lacks permission
       }
     }
   };
@@ -165,21 +165,21 @@ function countFolders(folders, signal) {
 
 async function showKey(details, key, signal) {
   const kv = await api.read(key);
-  if (signal.aborted) return; // another one was chosen meanwhile
+  if (signal.aborted) return; // another key has been selected
   if (kv === null) {
-    fill(details, h("h2", {}, h("bdi", {}, show(key))), h("p", { className: "notice" }, "This key does not exist (any more)."), button("Its history", () => showHistory(history, key, null)));
+    fill(details, h("h2", {}, h("bdi", {}, show(key))), h("p", { className: "notice" }, "This key does not exist."), button("History", () => showHistory(history, key, null)));
     const history = h("div", {});
     details.append(history);
     return;
   }
   const history = h("div", { className: "history" });
   const changed = h("div", {});
-  const ways = waysOf(kv.value);
+  const formats = formatsOf(kv.value);
   const body = h("div", {});
-  const choice = h("select", { "aria-label": "Show as", onchange: () => draw() }, [...ways.keys()].map((name) => h("option", {}, name)));
+  const choice = h("select", { "aria-label": "Show as", onchange: () => draw() }, [...formats.keys()].map((name) => h("option", {}, name)));
   let text = "";
   const draw = () => {
-    [choice.value, text] = textIn(ways, choice.value);
+    [choice.value, text] = textIn(formats, choice.value);
     fill(body, textOf(text, choice.value === "Hex"));
   };
   const edit = () => {
@@ -194,7 +194,7 @@ async function showKey(details, key, signal) {
       "dl",
       {},
       fact("Size", size(kv.value.length)),
-      fact("Changed", `revision ${kv.modified}`),
+      fact("Modified", `revision ${kv.modified}`),
       fact("Created", `revision ${kv.created}`),
       fact("Version", kv.version),
       kv.lease && fact("Lease", h("a", { href: `#/leases?${new URLSearchParams({ id: kv.lease })}` }, BigInt(kv.lease).toString(16)), leaseLeft(kv.lease)),
@@ -203,7 +203,7 @@ async function showKey(details, key, signal) {
       "p",
       { className: "toolbar" },
       choice,
-      button("Edit", edit, isEditable(kv.value) ? {} : { disabled: true, title: "This value is no text that a browser would leave as it is." }),
+      button("Edit", edit, isEditable(kv.value) ? {} : { disabled: true, title: "This value cannot be edited here: a text field would alter its bytes." }),
       button("Delete", () => removeOne(details, kv, signal), { className: "danger" }),
       button("History", () => showHistory(history, key, kv)),
       navigator.clipboard && button("Copy", async () => (await navigator.clipboard.writeText(text), say("Copied."))),
@@ -220,7 +220,7 @@ const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, val
 function leaseLeft(id) {
   const left = h("small", {});
   api.call("lease/timetolive", { ID: id }).then(
-    ({ TTL, grantedTTL }) => fill(left, ` ends in ${TTL ?? 0} s unless renewed (${grantedTTL ?? 0} s)`),
+    ({ TTL, grantedTTL }) => fill(left, ` expires in ${TTL ?? 0} s unless renewed (TTL ${grantedTTL ?? 0} s)`),
     () => {},
   );
   return left;
@@ -236,7 +236,7 @@ function textOf(text, isHex) {
   return [whole, rest];
 }
 
-/** Says when somebody else changes the key that is shown. */
+/** Shows a notice when another client changes the selected key. */
 async function tellChanges(changed, details, kv, signal) {
   const stop = new AbortController();
   signal.addEventListener("abort", () => stop.abort(), { once: true });
@@ -247,15 +247,15 @@ async function tellChanges(changed, details, kv, signal) {
       if (!changed.isConnected) break;
       const last = events.at(-1);
       const text = last.kind === "delete" ? "This key was deleted" : "This key was changed";
-      fill(changed, h("p", { className: "alarm mild" }, `${text} at revision ${last.modified}. `, button("Show it as it is now", () => showKey(details, kv.key, signal))));
+      fill(changed, h("p", { className: "alarm mild" }, `${text} at revision ${last.modified}. `, button("Reload", () => showKey(details, kv.key, signal))));
     }
   } catch {
-    // Without it the next write is refused all the same.
+    // A conflicting write is rejected even without the watch.
   }
   stop.abort();
 }
 
-/** A text field changes control characters and mixed ends of lines. */
+/** A text field changes control characters and mixed line endings. */
 function isEditable(value) {
   const text = decode(value);
   return text !== null && !/[\x00-\x08\x0b\x0c\x0e-\x1f]|\r(?!\n)/.test(text) && (!text.includes("\r") || !/(^|[^\r])\n/.test(text));
@@ -266,7 +266,7 @@ function editor(details, kv, leave, signal) {
   const area = h("textarea", { value: text, rows: Math.min(30, Math.max(6, text.split("\n").length + 1)), spellcheck: false, "aria-label": "New value" });
   const meanwhile = h("div", {});
   let modified = kv.modified;
-  // What a text field shows ends its lines as Unix does; a value that did otherwise keeps its own ends.
+  // A text field normalizes line endings to LF. Restore CRLF if the value used it.
   const back = text.includes("\r\n") ? (value) => value.replaceAll("\n", "\r\n") : (value) => value;
   const save = async () => {
     const { done, revision } = await api.put(kv.key, encode(back(area.value)), modified, kv.lease);
@@ -279,8 +279,8 @@ function editor(details, kv, leave, signal) {
     modified = now?.modified ?? 0;
     fill(
       meanwhile,
-      h("p", { className: "alarm" }, now ? `Nothing was saved: somebody has changed this key at revision ${now.modified}. Below is what they wrote, against what you began with. Save again to put your text in its place.` : "Nothing was saved: somebody has deleted this key. Save again to create it anew."),
-      now && differences(text, decode(now.value) ?? "(no text)"),
+      h("p", { className: "alarm" }, now ? `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below. Save again to overwrite them.` : "Nothing was saved: another client deleted this key. Save again to re-create it."),
+      now && differences(text, decode(now.value) ?? "(binary)"),
     );
   };
   return [area, h("p", { className: "toolbar" }, button("Save", save, { className: "primary" }), button("Cancel", leave)), meanwhile];
@@ -297,7 +297,7 @@ async function removeOne(details, kv, signal) {
   if (!(await ask("Delete this key?", { text: show(kv.key), yes: "Delete", danger: true }))) return;
   const { done } = await api.remove(kv.key, kv.modified);
   if (done) say("Deleted.", "good");
-  else say("Nothing was deleted: somebody has changed the key meanwhile.", "bad");
+  else say("Nothing was deleted: another client has changed the key.", "bad");
   await showKey(details, kv.key, signal);
 }
 
@@ -308,19 +308,19 @@ async function removeAll(prefix, end, which) {
     return;
   }
   const answer = await ask(`Delete ${count(found.count)} ${found.count === 1 ? "key" : "keys"}?`, {
-    text: `All ${which}. This cannot be taken back. Type the number to go on.`,
-    fields: [{ name: "number", label: "How many keys", inputMode: "numeric", required: true }],
+    text: `All keys ${which}. This cannot be undone. Type the number of keys to confirm.`,
+    fields: [{ name: "number", label: "Number of keys", inputMode: "numeric", required: true }],
     yes: "Delete",
     danger: true,
   });
   if (answer === null) return;
   if (answer.number.replace(/\D/g, "") !== String(found.count)) {
-    say("That was another number: nothing was deleted.", "bad");
+    say("The number does not match: nothing was deleted.", "bad");
     return;
   }
   const { done, deleted } = await api.removeRange(prefix, end, found.revision);
   if (done) say(`${count(deleted)} deleted.`, "good");
-  else say("Nothing was deleted: somebody has written here since the keys were counted.", "bad");
+  else say("Nothing was deleted: another client has written to this range since the keys were counted.", "bad");
   window.dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
@@ -329,7 +329,7 @@ async function create(prefix) {
     fields: [
       { name: "key", label: "Key", value: show(prefix), required: true, help: "\\\\ is a backslash, \\xNN any byte" },
       { name: "value", label: "Value", type: "textarea" },
-      { name: "ttl", label: "Ends after (seconds; empty: never)", type: "number", min: 1 },
+      { name: "ttl", label: "TTL in seconds (empty: no expiry)", type: "number", min: 1 },
     ],
     yes: "Create",
   });
@@ -339,19 +339,19 @@ async function create(prefix) {
   const { done } = await api.put(key, encode(answer.value), 0, lease);
   if (!done) {
     if (lease) await api.call("lease/revoke", { ID: lease });
-    throw new Error("This key exists already: nothing was changed.");
+    throw new Error("This key already exists: nothing was changed.");
   }
   say("Created.", "good");
   location.hash = link(key).slice(1);
 }
 
-/** The versions of a key, newest first, each with what it changed. */
+/** Lists the versions of a key with their diffs, newest first. */
 async function showHistory(place, key, newest) {
   const list = h("ol", { className: "versions" });
   fill(place, h("h3", {}, "History"), list);
   let kv = newest ?? (await lastBefore(key));
   if (kv === null) {
-    list.append(h("li", { className: "empty" }, "Nothing is known of it: it never was, or its history was compacted."));
+    list.append(h("li", { className: "empty" }, "No history: the key never existed, or its history was compacted."));
     return;
   }
   const more = h("li", {});
@@ -378,7 +378,7 @@ async function showHistory(place, key, newest) {
           "li",
           {},
           h("p", {}, h("strong", {}, `Revision ${kv.modified}`), ` version ${kv.version}, ${size(kv.value.length)}${end && `; ${end}`}`),
-          old === null || now === null ? h("p", { className: "empty" }, "No text.") : differences(old, now),
+          old === null || now === null ? h("p", { className: "empty" }, "Binary value.") : differences(old, now),
         ),
       );
       kv = before;
@@ -387,7 +387,7 @@ async function showHistory(place, key, newest) {
   await step();
 }
 
-/** The last version of a key that was deleted, from what a watch of all that is still known of it gives. */
+/** Finds the last version of a deleted key by watching its retained history. */
 async function lastBefore(key) {
   const stop = new AbortController();
   let last = null;

@@ -1,4 +1,4 @@
-// Leases, and what they hold: keys, locks and elections.
+// The Leases page: leases with their keys, locks and elections.
 
 import * as api from "/console/api.js";
 import { count, fromBase64, lasting, show } from "/console/bytes.js";
@@ -12,17 +12,17 @@ const MOST_CALLS = 10;
 const OF_LEASE = /\/([0-9a-f]{8,16})$/;
 const NOT_FOUND = 5;
 const PERMISSION_DENIED = 7;
-const OUT_OF_RANGE = 11; // also of what was compacted
+const OUT_OF_RANGE = 11; // also the code for a compacted revision
 
 const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
 
 export async function open(main, signal, parameters) {
-  const isTenant = document.documentElement.dataset.served === "tenants"; // who may not list what belongs to all
+  const isTenant = document.documentElement.dataset.served === "tenants"; // tenants cannot list the cluster's leases
   main.append(h("h1", {}, "Leases"));
   const chosen = parameters.get("id");
   const all = new Set(chosen ? [chosen] : []);
   if (!isTenant) for (const { ID } of (await api.call("lease/leases", {}, signal)).leases ?? []) all.add(ID);
-  const contests = h("div", {}, h("p", { className: "empty" }, "Looking …"));
+  const contests = h("div", {}, h("p", { className: "empty" }, "Loading …"));
   const table = h("tbody", {});
   const total = h("output", { className: "total" });
   const foot = h("p", {});
@@ -33,16 +33,16 @@ export async function open(main, signal, parameters) {
       {},
       h("h2", {}, isTenant ? "Leases of locks and elections" : "All leases"),
       total,
-      h("div", { className: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, ["Lease", "Ends in", "Granted for", "Keys", ""].map((one) => h("th", { scope: "col" }, one)))), table)),
+      h("div", { className: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, ["Lease", "Remaining TTL", "Granted TTL", "Keys", ""].map((one) => h("th", { scope: "col" }, one)))), table)),
       foot,
     ),
   );
   const claims = new Map();
   let at = 0;
-  let unseen = null; // the key from which on leases are looked for
+  let unseen = null; // the key at which the search for leases resumes
   let seen = 0;
 
-  /** Who may not list the leases finds those of locks and elections, whose keys end in them. */
+  /** Finds leases without listing them: lock and election keys end in their lease ID. */
   async function search() {
     for (let calls = 0; unseen !== null && calls < MOST_CALLS; calls++) {
       const { kvs, more } = await api.range(unseen, "\0", { limit: KEYS_A_CALL, keys_only: true }, signal);
@@ -53,7 +53,7 @@ export async function open(main, signal, parameters) {
       seen += kvs.length;
       unseen = more ? `${kvs.at(-1).key}\0` : null;
     }
-    fill(total, `Looked for in ${unseen === null ? "all" : "the first"} ${count(seen)} keys. Any other lease is shown with its key.`);
+    fill(total, `Searched ${unseen === null ? "all" : "the first"} ${count(seen)} keys. Other leases are shown with their keys on the Keys page.`);
   }
 
   if (isTenant) {
@@ -67,7 +67,7 @@ export async function open(main, signal, parameters) {
     at += ids.length;
     const found = await inParallel(ids, (id) => api.call("lease/timetolive", { ID: id, keys: true }, signal));
     for (const lease of found) {
-      if (!lease || Number(lease.TTL ?? 0) < 0) continue; // it has ended meanwhile
+      if (!lease || Number(lease.TTL ?? 0) < 0) continue; // expired since it was listed
       const keys = (lease.keys ?? []).map(fromBase64);
       for (const key of keys) {
         const name = key.slice(0, key.lastIndexOf("/"));
@@ -75,8 +75,8 @@ export async function open(main, signal, parameters) {
       }
       table.append(row(lease, keys, chosen));
     }
-    if (at < all.size) fill(foot, button(`More of ${count(all.size)}`, load));
-    else if (unseen !== null) fill(foot, button("Look at more keys", async () => (await search(), load())));
+    if (at < all.size) fill(foot, button(`More (${count(all.size)} in total)`, load));
+    else if (unseen !== null) fill(foot, button("Search more keys", async () => (await search(), load())));
     await showContests(contests, claims, signal);
   }
   await load();
@@ -93,23 +93,23 @@ function row(lease, keys, chosen) {
     h(
       "td",
       {},
-      button("End it", async () => {
-        const text = keys.length ? `Its ${count(keys.length)} ${keys.length === 1 ? "key is" : "keys are"} deleted with it. Whoever holds a lock by it loses the lock.` : "It has no keys.";
-        if (!(await ask(`End lease ${hex(lease.ID)}?`, { text, yes: "End it", danger: true }))) return;
+      button("Revoke", async () => {
+        const text = keys.length ? `Its ${count(keys.length)} ${keys.length === 1 ? "key is" : "keys are"} deleted with it. Locks held with this lease are released.` : "It has no keys.";
+        if (!(await ask(`Revoke lease ${hex(lease.ID)}?`, { text, yes: "Revoke", danger: true }))) return;
         await api.call("lease/revoke", { ID: lease.ID });
         line.remove();
-        say("The lease has ended.", "good");
+        say("Lease revoked.", "good");
       }, { className: "danger" }),
     ),
   );
   return line;
 }
 
-/** A lock's or an election's candidates put a key each: its name, and their lease. The oldest key holds it. */
+/** Each contender for a lock or election puts the key NAME/LEASE. The oldest key wins. */
 async function showContests(place, claims, signal) {
   const names = [...claims.keys()].slice(0, PAGE);
   if (!names.length) {
-    fill(place, h("p", { className: "empty" }, "Nobody holds a lock or leads an election."));
+    fill(place, h("p", { className: "empty" }, "No active locks or elections."));
     return;
   }
   const contests = await inParallel(names, async (name) => {
@@ -126,7 +126,7 @@ async function showContests(place, claims, signal) {
       h(
         "table",
         {},
-        h("thead", {}, h("tr", {}, ["Name", "Held by", "Says", "For", "Waiting"].map((one) => h("th", { scope: "col" }, one)))),
+        h("thead", {}, h("tr", {}, ["Name", "Held by", "Value", "Held for", "Waiting"].map((one) => h("th", { scope: "col" }, one)))),
         h(
           "tbody",
           {},
@@ -141,7 +141,7 @@ async function showContests(place, claims, signal) {
               h(
                 "td",
                 {},
-                waiting ? count(waiting) : "nobody",
+                waiting ? count(waiting) : "none",
                 next.length > 0 && h("ol", {}, next.map((kv) => h("li", {}, h("a", { href: link(kv.key) }, hex(kv.lease)), " ", h("bdi", {}, show(kv.value.slice(0, 100)))))),
                 waiting > next.length && h("small", {}, `and ${count(waiting - next.length)} more`),
               ),
@@ -151,7 +151,7 @@ async function showContests(place, claims, signal) {
       ),
     ),
   );
-  const sampling = sampled(signal).catch(() => []); // without it the revision is told
+  const sampling = sampled(signal).catch(() => []); // without samples, the revision is shown
   await inParallel(held, async ({ name, claimants: [holder], revision, duration }) => {
     const since = await heldSince(name, holder, revision, signal);
     duration.title = `since revision ${since.revision}`;
@@ -160,8 +160,8 @@ async function showContests(place, claims, signal) {
 }
 
 /**
- * Since when the oldest key is the oldest: {revision, isEarlier}. Those before it are gone for good, so the first
- * revision without them can be searched for by halves; `isEarlier` if it may lie in what was compacted.
+ * The revision at which the holder acquired the lock: {revision, isEarlier}. Older keys never return, so a binary
+ * search finds the first revision without them. `isEarlier` means that it may have been compacted.
  */
 async function heldSince(name, holder, now, signal) {
   const others = { max_create_revision: holder.created - 1, keys_only: true, limit: 1 };
@@ -187,7 +187,7 @@ async function heldSince(name, holder, now, signal) {
   return { revision: since, isEarlier };
 }
 
-/** At which revision the store was when, over the last half hour, as members tell; proxies do not know. */
+/** The members' samples of time and revision for the last 30 minutes. Proxies have none. */
 async function sampled(signal) {
   if (document.documentElement.dataset.served !== "member") return [];
   const { members } = await api.get("cluster?since=0", signal);
@@ -198,7 +198,7 @@ function heldFor({ revision, isEarlier }, samples) {
   const first = samples.findIndex((one) => one.revision >= revision);
   const isLonger = isEarlier || first === 0 || !samples.length;
   const age = first < 0 ? 0 : samples.at(-1).at - samples[first].at;
-  if (age < 10) return isLonger ? `since revision ${revision}` : "some seconds";
+  if (age < 10) return isLonger ? `since revision ${revision}` : "a few seconds";
   return `${isLonger ? "more than " : ""}${lasting(age)}`;
 }
 
@@ -212,7 +212,7 @@ async function inParallel(items, work) {
         results[at] = await work(items[at]);
       } catch (error) {
         if (error.code !== NOT_FOUND && error.code !== PERMISSION_DENIED) throw error;
-        results[at] = null; // it has gone, or is not for this user
+        results[at] = null; // deleted, or the user lacks permission
       }
     }
   };

@@ -1,4 +1,4 @@
-// Events as they come. While the list is paused the browser reads no further: the server waits, and nothing is lost.
+// The Live page: a stream of watch events. Pausing applies backpressure to the server, so no event is lost.
 
 import * as api from "/console/api.js";
 import { after, count, decode, read as unescape, show, size } from "/console/bytes.js";
@@ -25,7 +25,7 @@ export async function open(main, signal, parameters) {
       resume();
       pausing = null;
     } else pausing = new Promise((resolve) => (resume = resolve));
-    pause.textContent = pausing ? "Go on" : "Pause";
+    pause.textContent = pausing ? "Resume" : "Pause";
     tell();
   }, { "aria-pressed": null });
 
@@ -47,7 +47,7 @@ export async function open(main, signal, parameters) {
   );
 
   const tell = (problem = "") =>
-    fill(state, problem || (pausing ? "Paused. What comes meanwhile waits at the server." : `${count(seen)} events${events.length === KEPT ? `, the last ${count(KEPT)} are here` : ""}`));
+    fill(state, problem || (pausing ? "Paused. New events are delivered when you resume." : `${count(seen)} events${events.length === KEPT ? `, the last ${count(KEPT)} retained` : ""}`));
   let drawing = false;
   function draw() {
     if (drawing) return;
@@ -60,7 +60,7 @@ export async function open(main, signal, parameters) {
         const event = events[at];
         if (!wanted || event.text.includes(wanted)) shown.push(event.row ?? (event.row = row(event)));
       }
-      fill(list, shown, !shown.length && h("li", { className: "empty" }, events.length ? "None of them matches." : "Nothing has happened yet."));
+      fill(list, shown, !shown.length && h("li", { className: "empty" }, events.length ? "No matching events." : "No events yet."));
       tell();
     });
   }
@@ -94,7 +94,7 @@ export async function open(main, signal, parameters) {
         fill(state);
         fill(list);
         throw error;
-      } else tell(`${error.message} Trying again …`);
+      } else tell(`${error.message} Retrying …`);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -110,6 +110,6 @@ function row(event) {
     h("span", { className: "what" }, what),
     h("a", { href: link(event.key) }, h("bdi", {}, show(event.key))),
     h("small", {}, `revision ${event.modified}${event.kind === "put" ? `, ${size(event.value.length)}` : ""}`),
-    event.kind === "put" && h("code", {}, text === null ? "no text" : show(event.value.slice(0, 200))),
+    event.kind === "put" && h("code", {}, text === null ? "binary" : show(event.value.slice(0, 200))),
   );
 }

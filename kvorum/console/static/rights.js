@@ -1,4 +1,4 @@
-// What roles allow, in words; and what the user who is logged in may see instead of what was refused.
+// Describes permissions, and lists the user's own after a request is denied.
 
 import * as api from "/console/api.js";
 import { after, fromBase64, show } from "/console/bytes.js";
@@ -14,11 +14,11 @@ export const kindOf = (right) => WORDS[right.permType ?? "READ"];
 export function described(right) {
   const [from, to] = rangeOf(right);
   if (!to) return show(from);
-  if (to === "\0") return from === "\0" || !from ? "every key" : `${show(from)} and all after it`;
+  if (to === "\0") return from === "\0" || !from ? "every key" : `${show(from)} and all later keys`;
   return to === after(from) ? `${show(from)}…` : `${show(from)} up to ${show(to)}`;
 }
 
-/** Why a page cannot be shown; `page` is where the links lead to what the user may see. */
+/** Explains why a page cannot be shown. Links to the permitted prefixes lead to `page`. */
 export async function explained(error, page) {
   if (error.code === PERMISSION_DENIED && api.user()) {
     try {
@@ -27,11 +27,11 @@ export async function explained(error, page) {
       return h(
         "div",
         { className: "notice" },
-        h("p", {}, rights.length ? "This is not for you. Your roles allow to" : "This is not for you: your roles allow nothing."),
+        h("p", {}, rights.length ? "Permission denied. Your roles allow you to" : "Permission denied: your roles grant no permissions."),
         h("ul", { className: "rights" }, rights.map((right) => h("li", {}, `${kindOf(right)} `, linked(right, page)))),
       );
     } catch {
-      // Behind a proxy with tenants nobody may ask for roles.
+      // A multi-tenant proxy rejects role queries.
     }
   }
   return h("p", { className: "alarm" }, error.message);

@@ -1,15 +1,15 @@
-// What a proxy does: for a tenant its use against its limits, else for all clients. Members are not known here.
+// The proxy's Usage page: a tenant's usage and limits, or totals for all clients.
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { fill, h } from "/console/dom.js";
 
 const EVERY_MS = 5000;
-const FIRST_MS = 1000; // the second answer gives the first rate
+const FIRST_MS = 1000; // a rate needs two samples
 
 export async function open(main, signal) {
-  const heading = h("h1", {}, "Use");
-  const place = h("div", {}, h("p", { className: "notice" }, "Asking the proxy …"));
+  const heading = h("h1", {}, "Usage");
+  const place = h("div", {}, h("p", { className: "notice" }, "Querying the proxy …"));
   main.append(heading, place);
   let before = null;
   while (!signal.aborted) {
@@ -17,13 +17,13 @@ export async function open(main, signal) {
     try {
       if (!document.hidden || !before) {
         const [use, status] = await Promise.all([api.get("use", signal), api.call("maintenance/status", {}, signal)]);
-        // A worker that began anew counts from zero.
+        // A restarted worker resets its counters.
         const passed = before && use.requests >= before.requests ? use.at - before.at : 0;
         const [requests, written, read] = ["requests", "written_bytes", "read_bytes"].map((name) => (passed > 0 ? Math.max(0, use[name] - before[name]) / passed : null));
         if (!before) wait = FIRST_MS;
         before = use;
-        fill(heading, use.tenant === null ? "Proxy" : ["Use of ", h("bdi", {}, use.tenant)]);
-        fill(place, troubles(status), use.tenant === null ? ofProxy(use, requests) : ofTenant(use, requests, written, read));
+        fill(heading, use.tenant === null ? "Proxy" : ["Usage of ", h("bdi", {}, use.tenant)]);
+        fill(place, alarms(status), use.tenant === null ? ofProxy(use, requests) : ofTenant(use, requests, written, read));
       }
     } catch (error) {
       if (signal.aborted) return;
@@ -33,13 +33,13 @@ export async function open(main, signal) {
   }
 }
 
-function troubles({ leader = "0", errors = [] }) {
+function alarms({ leader = "0", errors = [] }) {
   const full = errors.some((one) => one.includes("NOSPACE"));
   const corrupt = errors.some((one) => one.includes("CORRUPT"));
   return [
-    leader === "0" && h("p", { className: "alarm" }, "The cluster has no leader: nothing can be written until most of its members reach each other."),
-    full && h("p", { className: "alarm" }, "The cluster's store is full: only reads and deletes go on until those who run it have made room."),
-    corrupt && h("p", { className: "alarm" }, "The data of the cluster's members differ: nothing can be written until those who run it have looked."),
+    leader === "0" && h("p", { className: "alarm" }, "The cluster has no leader: writes fail until a quorum of members is connected."),
+    full && h("p", { className: "alarm" }, "The cluster's storage quota is exceeded: only reads and deletes succeed until an operator frees space."),
+    corrupt && h("p", { className: "alarm" }, "The members' data is inconsistent: writes fail until an operator resolves the CORRUPT alarm."),
   ];
 }
 
@@ -50,22 +50,22 @@ function ofTenant({ watches, keys, bytes, leases, limits, refused }, requests, w
       "tr",
       {},
       h("th", { scope: "row" }, name),
-      h("td", { className: "number" }, used === null || used === undefined ? "not known" : format(used)),
-      h("td", { className: "number" }, most === null ? "none" : (format === rate ? count : format)(most), most !== null && gauge(name, used ?? 0, most), refusals > 0 && h("small", { className: "id" }, `${count(refusals)} refused`)),
+      h("td", { className: "number" }, used === null || used === undefined ? "unknown" : format(used)),
+      h("td", { className: "number" }, most === null ? "none" : (format === rate ? count : format)(most), most !== null && gauge(name, used ?? 0, most), refusals > 0 && h("small", { className: "id" }, `${count(refusals)} rejected`)),
     );
   return [
     table(
-      ["", "Now", "Limit"],
+      ["", "Current", "Limit"],
       line("Requests per second", requests, limits.requests_per_second, refused.requests_per_second, rate),
       line("Open watches", watches, limits.watches, refused.watches, count),
       line("Keys", keys, limits.keys, refused.keys, count),
-      // They are counted for those alone whose keys or bytes are limited.
+      // Storage is tracked only for tenants with a key or byte limit.
       (bytes !== null || limits.bytes !== null) && line("Size of keys and values", bytes, limits.bytes, refused.bytes, size),
       limits.write_bytes_per_second !== null && line("Written per second", written, limits.write_bytes_per_second, refused.write_bytes_per_second, wholeBytes),
       limits.read_bytes_per_second !== null && line("Read per second", read, limits.read_bytes_per_second, refused.read_bytes_per_second, wholeBytes),
       limits.leases !== null && line("Leases", leases, limits.leases, refused.leases, count),
     ),
-    h("p", { className: "empty" }, "What is over a limit is refused. Requests and watches are those at this proxy, refusals those since it began."),
+    h("p", { className: "empty" }, "Requests over a limit are rejected. Requests and watches are counted on this proxy, rejections since it started."),
   ];
 }
 
@@ -80,15 +80,15 @@ function ofProxy(use, requests) {
   const reads = use.cache_hits + use.cache_misses;
   return [
     table(
-      ["", "Now"],
-      line("Keys", use.keys === undefined ? "not for this user" : count(use.keys)),
+      ["", "Current"],
+      line("Keys", use.keys === undefined ? "permission denied" : count(use.keys)),
       line("Calls per second", requests === null ? "" : rate(requests)),
-      line("Clients connected", count(use.clients)),
-      line("Watches that cost the members nothing", count(use.shared_watches)),
-      line("Serializable reads answered from the cache", reads ? `${Math.round((100 * use.cache_hits) / reads)} % of ${count(reads)}` : "none yet"),
+      line("Client connections", count(use.clients)),
+      line("Coalesced watches", count(use.shared_watches)),
+      line("Serializable reads served from the cache", reads ? `${Math.round((100 * use.cache_hits) / reads)} % of ${count(reads)}` : "none yet"),
       use.workers > 1 && line("Worker processes", count(use.workers)),
     ),
-    h("p", { className: "empty" }, "Who leads and how the members fare is shown by their own consoles."),
+    h("p", { className: "empty" }, "Open a member's console to see the leader and member health."),
   ];
 }
 

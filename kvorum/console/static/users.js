@@ -1,4 +1,4 @@
-// Users, their roles, and what those allow.
+// The Users page: authentication, users, roles and permissions (RBAC).
 
 import * as api from "/console/api.js";
 import { after, read as unescape, toBase64 } from "/console/bytes.js";
@@ -25,14 +25,14 @@ export async function open(main) {
       h(
         "p",
         { className: `alarm ${status.enabled ? "good" : "mild"}` },
-        status.enabled ? "Everybody has to log in, and may do what the roles say. " : "Nobody has to log in: everybody who reaches a member may do everything. ",
-        status.enabled ? button("Let everybody in", disable, { className: "danger" }) : button("Ask for a login", () => enable(users)),
+        status.enabled ? "Authentication is enabled: clients must log in, and their roles determine their access. " : "Authentication is disabled: any client that can connect has full access. ",
+        status.enabled ? button("Disable authentication", disable, { className: "danger" }) : button("Enable authentication", () => enable(users)),
       ),
       h("div", { className: "columns even" }, userTable(users, roles), roleTable(roles)),
     );
   }
 
-  /** A button whose action changes something, and shows it. */
+  /** A button that redraws the page after its action. */
   const change = (text, action, given) =>
     button(text, async () => {
       if ((await action()) !== null) await draw();
@@ -40,16 +40,16 @@ export async function open(main) {
 
   async function enable(users) {
     if (!users.some((one) => one.name === ROOT && one.roles.includes(ROOT))) {
-      throw new Error("First add a user “root” and give it the role “root”: somebody must be able to change all this.");
+      throw new Error("First add the user “root” and grant it the role “root”: authentication requires an administrator.");
     }
-    const sure = await ask("Ask everybody for a login?", { text: "Clients that have none are refused from now on. You will have to log in, too.", yes: "Ask" });
+    const sure = await ask("Enable authentication?", { text: "Clients without credentials will be rejected. You will also have to log in.", yes: "Enable" });
     if (!sure) return;
     await api.call("auth/enable");
     api.on.login();
   }
 
   async function disable() {
-    if (!(await ask("Let everybody in?", { text: "Whoever reaches a member may then read and change every key.", yes: "Let them in", danger: true }))) return;
+    if (!(await ask("Disable authentication?", { text: "Any client that can connect will be able to read and write every key.", yes: "Disable", danger: true }))) return;
     await api.call("auth/disable");
     api.signOut();
     await draw();
@@ -57,7 +57,7 @@ export async function open(main) {
 
   function userTable(users, roles) {
     const add = () =>
-      asked("New user", [{ name: "name", label: "Name", required: true }, { name: "password", label: "Password (empty: only with a certificate)", type: "password", autocomplete: "new-password" }], "Add", ({ name, password }) =>
+      asked("New user", [{ name: "name", label: "Name", required: true }, { name: "password", label: "Password (empty: certificate authentication only)", type: "password", autocomplete: "new-password" }], "Add", ({ name, password }) =>
         api.call("auth/user/add", password ? { name, password } : { name, options: { no_password: true } }),
       );
     return h(
@@ -65,7 +65,7 @@ export async function open(main) {
       {},
       h("h2", {}, "Users"),
       change("New user", add),
-      users.length === 0 && h("p", { className: "empty" }, "There are none."),
+      users.length === 0 && h("p", { className: "empty" }, "None."),
       users.map(({ name, roles: given }) =>
         h(
           "article",
@@ -74,22 +74,22 @@ export async function open(main) {
           h(
             "ul",
             { className: "tags" },
-            given.map((role) => h("li", {}, h("bdi", {}, role), change("×", () => sure(`Take role “${role}” from ${name}?`, () => api.call("auth/user/revoke", { name, role })), { "aria-label": `Take role ${role} from ${name}` }))),
+            given.map((role) => h("li", {}, h("bdi", {}, role), change("×", () => sure(`Revoke role “${role}” from ${name}?`, () => api.call("auth/user/revoke", { name, role })), { "aria-label": `Revoke role ${role} from ${name}` }))),
           ),
           h(
             "p",
             { className: "toolbar" },
-            change("Give a role", () => {
+            change("Grant role", () => {
               const others = roles.map((role) => role.name).filter((role) => !given.includes(role));
               if (!others.length && given.includes(ROOT)) throw new Error("This user has every role.");
               const options = others.length ? others : [];
               if (!given.includes(ROOT) && !options.includes(ROOT)) options.push(ROOT);
-              return asked(`A role for ${name}`, [{ name: "role", label: "Role", options }], "Give", async ({ role }) => {
+              return asked(`Grant a role to ${name}`, [{ name: "role", label: "Role", options }], "Grant", async ({ role }) => {
                 if (role === ROOT && !roles.some((one) => one.name === ROOT)) await api.call("auth/role/add", { name: ROOT });
                 return api.call("auth/user/grant", { user: name, role });
               });
             }),
-            change("New password", () => asked(`A new password for ${name}`, [{ name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password" }], "Change", ({ password }) => api.call("auth/user/changepw", { name, password }))),
+            change("Change password", () => asked(`New password for ${name}`, [{ name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password" }], "Change", ({ password }) => api.call("auth/user/changepw", { name, password }))),
             change("Delete", () => sure(`Delete user ${name}?`, () => api.call("auth/user/delete", { name })), { className: "danger" }),
           ),
         ),
@@ -103,24 +103,24 @@ export async function open(main) {
       {},
       h("h2", {}, "Roles"),
       change("New role", () => asked("New role", [{ name: "name", label: "Name", required: true }], "Add", ({ name }) => api.call("auth/role/add", { name }))),
-      roles.length === 0 && h("p", { className: "empty" }, "There are none."),
+      roles.length === 0 && h("p", { className: "empty" }, "None."),
       roles.map(({ name, rights }) =>
         h(
           "article",
           { className: "card" },
           h("h3", {}, h("bdi", {}, name)),
-          name === ROOT && h("p", { className: "empty" }, "May do everything."),
+          name === ROOT && h("p", { className: "empty" }, "Full access."),
           h(
             "ul",
             { className: "rights" },
             rights.map((right) =>
-              h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), change("×", () => sure(`Take this right from ${name}?`, () => api.call("auth/role/revoke", { role: name, key: right.key, range_end: right.range_end })), { "aria-label": `Take ${described(right)} from ${name}` })),
+              h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), change("×", () => sure(`Revoke this permission from ${name}?`, () => api.call("auth/role/revoke", { role: name, key: right.key, range_end: right.range_end })), { "aria-label": `Revoke ${described(right)} from ${name}` })),
             ),
           ),
           h(
             "p",
             { className: "toolbar" },
-            name !== ROOT && change("Give a right", () => asked(`What ${name} may do`, RIGHT_FIELDS, "Give", (answer) => api.call("auth/role/grant", { name, perm: right(answer) }))),
+            name !== ROOT && change("Grant permission", () => asked(`Grant a permission to ${name}`, RIGHT_FIELDS, "Grant", (answer) => api.call("auth/role/grant", { name, perm: right(answer) }))),
             change("Delete", () => sure(`Delete role ${name}?`, () => api.call("auth/role/delete", { role: name })), { className: "danger" }),
           ),
         ),
@@ -132,9 +132,9 @@ export async function open(main) {
 }
 
 const RIGHT_FIELDS = [
-  { name: "kind", label: "Right", options: KINDS },
-  { name: "key", label: "Key", help: "empty with “all that begin so”: every key" },
-  { name: "isPrefix", label: "All that begin so", type: "checkbox", value: true },
+  { name: "kind", label: "Permission", options: KINDS },
+  { name: "key", label: "Key", help: "An empty prefix matches every key." },
+  { name: "isPrefix", label: "Match as a prefix", type: "checkbox", value: true },
 ];
 
 function right({ kind, key, isPrefix }) {

@@ -1,28 +1,28 @@
-// A value as somebody wants to read it: text, JSON, YAML, hexadecimal, or what Kubernetes stores.
+// Renders values as text, JSON, YAML, hex or Kubernetes objects, and computes diffs.
 
 import { decode, toArray } from "/console/bytes.js";
 
 const KUBERNETES = "k8s\0";
 const MOST_JSON = 4_000_000;
 
-/** The ways in which this value can be shown, the best first: name -> function that gives the text. */
-export function waysOf(value) {
-  const ways = new Map();
+/** The formats that apply to a value, best first: name -> render function. */
+export function formatsOf(value) {
+  const formats = new Map();
   const text = decode(value);
   const stored = value.startsWith(KUBERNETES) ? orNothing(() => object(value)) : undefined;
-  if (stored) ways.set("Kubernetes", () => yaml(stored));
+  if (stored) formats.set("Kubernetes", () => yaml(stored));
   else if (text !== null) {
     if (text.length < MOST_JSON && /^\s*[[{]/.test(text) && orNothing(() => JSON.parse(text))) {
-      ways.set("JSON", () => indented(text));
-      ways.set("YAML", () => yaml(tree(text)));
+      formats.set("JSON", () => indented(text));
+      formats.set("YAML", () => yaml(tree(text)));
     }
-    ways.set("Text", () => text);
+    formats.set("Text", () => text);
   }
-  ways.set("Hex", () => hex(value));
-  return ways;
+  formats.set("Hex", () => hex(value));
+  return formats;
 }
 
-/** What it gives, or undefined if the value is not what it reads. */
+/** The result of `read`, or undefined if it throws. */
 function orNothing(read) {
   try {
     return read();
@@ -31,23 +31,23 @@ function orNothing(read) {
   }
 }
 
-/** The value in this way or, where that fails (it is nested too deeply), in the next that does not: [way, text]. */
-export function textIn(ways, wanted) {
-  const names = [...ways.keys()];
+/** Renders a value as [format, text]. Falls back to the next format if it is nested too deeply. */
+export function textIn(formats, wanted) {
+  const names = [...formats.keys()];
   for (const name of names.slice(names.indexOf(wanted), -1)) {
-    const text = orNothing(ways.get(name));
+    const text = orNothing(formats.get(name));
     if (text !== undefined) return [name, text];
   }
-  return [names.at(-1), ways.get(names.at(-1))()];
+  return [names.at(-1), formats.get(names.at(-1))()];
 }
 
-// JSON is shown as it is written. What JSON.parse gives is not: it rounds large numbers, makes 1.0 a 1, keeps one of two
-// fields with the same name and sorts those that are numbers.
+// JSON is rendered from its tokens, because JSON.parse rounds large numbers, turns 1.0 into 1, drops duplicate
+// fields and reorders numeric ones.
 
 const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]|[^\s[\]{},:"]+/g;
-const MOST_INDENTED = 40; // levels; else a short value that is all brackets fills the memory
+const MOST_INDENTED = 40; // levels; otherwise a short value of nested brackets could exhaust memory
 
-/** A text that is JSON, with other white space between its tokens alone. */
+/** Pretty-prints valid JSON, changing only whitespace. */
 function indented(text) {
   const parts = [];
   let depth = 0;
@@ -65,21 +65,21 @@ function indented(text) {
   return parts.join("");
 }
 
-/** The fields of an object as they are written: [[name, value]]. */
+/** An object's fields in source order: [[name, value]]. */
 class Fields {
   constructor(all) {
     this.all = all;
   }
 }
 
-/** A number, true, false or null as it is written. */
+/** The source text of a number, true, false or null. */
 class Literal {
   constructor(text) {
     this.text = text;
   }
 }
 
-/** A text that is JSON as `yaml` takes it. */
+/** Parses valid JSON into the input of `yaml`. */
 function tree(text) {
   const tokens = text.match(TOKENS);
   let at = 0;
@@ -94,7 +94,7 @@ function tree(text) {
   };
   const field = () => {
     const name = JSON.parse(tokens[at]);
-    at += 2; // the colon, too
+    at += 2; // also skip the colon
     return [name, value()];
   };
   const value = () => {
@@ -146,8 +146,8 @@ function plain(text) {
   return isPlain ? text : JSON.stringify(text);
 }
 
-// Kubernetes wraps each object: what it is (apiVersion, kind), and the object as a message of its own type, of which only
-// the metadata are the same everywhere. The rest is shown by the numbers of its fields.
+// Kubernetes stores an envelope with apiVersion, kind and the object's protobuf message. Only the metadata has
+// a common schema, so other fields are shown by number.
 
 function object(value) {
   const wrapped = message(toArray(value).subarray(KUBERNETES.length));
@@ -176,7 +176,7 @@ function metadataOf(fields) {
   return shown;
 }
 
-const integer = (number) => new Literal(String(BigInt.asIntN(64, number))); // Kubernetes' own are all signed
+const integer = (number) => new Literal(String(BigInt.asIntN(64, number))); // Kubernetes uses only signed integers
 const string = (bytes) => (bytes instanceof Uint8Array ? new TextDecoder().decode(bytes) : "");
 
 function time(bytes) {
@@ -207,7 +207,7 @@ function guessed(values) {
   return all.length === 1 ? all[0] : all;
 }
 
-/** The fields of a message of protobuf: number -> values. Throws if it is none. */
+/** Parses a protobuf message: field number -> values. Throws if it is malformed. */
 function message(bytes) {
   const fields = new Map();
   let at = 0;
