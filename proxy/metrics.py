@@ -33,32 +33,28 @@ SERIES: Final[dict[str, Series]] = {
     "etcd_grpc_proxy_cache_keys_total": Series(False, "Total number of keys/ranges cached"),
     "etcd_grpc_proxy_events_coalescing_total": Series(True, "Total number of events coalescing"),
     "etcd_grpc_proxy_watchers_coalescing_total": Series(False, "Total number of current watchers coalescing"),
-    "kvorum_grpc_proxy_cache_bytes": Series(False, "Bytes of the cached replies"),
-    "kvorum_grpc_proxy_leasing_keys": Series(False, "Keys that the proxy owns"),
-    "kvorum_grpc_proxy_leasing_hits_total": Series(True, "Reads answered from owned keys"),
-    "kvorum_grpc_proxy_endpoint_changes_total": Series(True, "Times that another endpoint came into use"),
-    "kvorum_grpc_proxy_endpoint_serving": Series(False, "1 while the endpoint in use is not known to be down"),
-    "kvorum_grpc_proxy_client_connections": Series(False, "Open connections of clients"),
+    "kvorum_grpc_proxy_cache_bytes": Series(False, "Size of the cached responses in bytes"),
+    "kvorum_grpc_proxy_leasing_keys": Series(False, "Keys that the proxy owns through key leasing"),
+    "kvorum_grpc_proxy_leasing_hits_total": Series(True, "Reads served locally through key leasing"),
+    "kvorum_grpc_proxy_endpoint_changes_total": Series(True, "Switches to another upstream endpoint"),
+    "kvorum_grpc_proxy_endpoint_serving": Series(False, "1 unless the active upstream endpoint is known to be down"),
+    "kvorum_grpc_proxy_client_connections": Series(False, "Open client connections"),
     "kvorum_grpc_proxy_client_received_bytes_total": Series(True, "Bytes received from clients"),
     "kvorum_grpc_proxy_client_sent_bytes_total": Series(True, "Bytes sent to clients"),
-    "kvorum_grpc_proxy_workers": Series(False, "Workers that told their figures"),
-    "kvorum_grpc_proxy_tenant_requests_total": Series(True, "Calls of a tenant", ("tenant",)),
-    "kvorum_grpc_proxy_tenant_refused_total": Series(
-        True, "Calls of a tenant that one of its limits refused", ("tenant", "limit")
-    ),
+    "kvorum_grpc_proxy_workers": Series(False, "Worker processes that reported metrics"),
+    "kvorum_grpc_proxy_tenant_requests_total": Series(True, "Requests received from a tenant", ("tenant",)),
+    "kvorum_grpc_proxy_tenant_refused_total": Series(True, "Tenant requests rejected by a limit", ("tenant", "limit")),
     "kvorum_grpc_proxy_tenant_watches": Series(False, "Open watches of a tenant", ("tenant",)),
     "kvorum_grpc_proxy_tenant_written_bytes_total": Series(True, "Bytes of a tenant's admitted writes", ("tenant",)),
     "kvorum_grpc_proxy_tenant_read_bytes_total": Series(
-        True, "Bytes of responses with keys to a tenant, without watch events", ("tenant",)
+        True, "Bytes of key-value responses sent to a tenant, excluding watch events", ("tenant",)
     ),
     "kvorum_grpc_proxy_tenant_leases": Series(
         False, "Live leases granted through this proxy to a tenant with a lease limit", ("tenant",)
     ),
-    "kvorum_grpc_proxy_tenant_keys": Series(
-        False, "Keys that the cluster holds of a tenant whose keys or bytes are limited", ("tenant",)
-    ),
+    "kvorum_grpc_proxy_tenant_keys": Series(False, "Keys stored by a tenant with a key or byte limit", ("tenant",)),
     "kvorum_grpc_proxy_tenant_bytes": Series(
-        False, "Bytes of these keys, without the namespace, and of their values", ("tenant",)
+        False, "Bytes of keys (without namespace) and values of a tenant with a key or byte limit", ("tenant",)
     ),
     "grpc_server_started_total": Series(
         True, "Total number of RPCs started on the server.", ("grpc_type", "grpc_service", "grpc_method")

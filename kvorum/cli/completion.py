@@ -81,13 +81,13 @@ def command(program: str) -> Command:
     """`completion`, as each program has it."""
     return Command(
         "completion",
-        "Write a script that lets a shell complete commands and flags.",
+        "Print a shell completion script.",
         "kvorum.cli.completion:completion",
         "|".join(SCRIPTS),
         more=(
-            "A line for the file that the shell reads at its start:\n"
+            "Add the line for your shell to its startup file:\n"
             f"  bash        source <({program} completion bash)\n"
-            f"  zsh         source <({program} completion zsh), behind `autoload -U compinit; compinit`\n"
+            f"  zsh         source <({program} completion zsh), after `autoload -U compinit; compinit`\n"
             f"  fish        {program} completion fish | source\n"
             f"  powershell  {program} completion powershell | Out-String | Invoke-Expression"
         ),

@@ -15,9 +15,9 @@ def page(path: Sequence[Command]) -> str:
     parts.append(usage(path))
     if len(path) == 1 and not command.run:
         name = path[0].name
-        parts.append(f"`{name} COMMAND --help` tells more of a command, `{name} options` of the flags for all.\n")
+        parts.append(f"Run `{name} COMMAND --help` for help on a command, `{name} options` for the global flags.\n")
     elif len(path) > 1 and path[0].flags:
-        parts.append(f"The flags for all commands: {path[0].name} options\n")
+        parts.append(f"For the global flags, run: {path[0].name} options\n")
     return "\n".join(parts)
 
 

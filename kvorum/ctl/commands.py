@@ -9,33 +9,33 @@ from kvorum.cli.flags import DURATION, INT, STRINGS, Flag, number, switch, text
 _S: Final = 1_000_000_000
 
 GLOBAL: Final = (
-    Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Where the cluster is, comma separated."),
+    Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
     text(
         "write-out",
-        "Format of the output: simple, json, fields, table or protobuf.",
+        "Output format: simple, json, fields, table or protobuf.",
         "simple",
         short="w",
         values=("simple", "json", "fields", "table", "protobuf"),
     ),
-    switch("hex", "Print bytes as hex."),
-    Flag("command-timeout", DURATION, 5 * _S, "For one request, the time to connect included."),
-    Flag("dial-timeout", DURATION, 2 * _S, "For the login."),
-    Flag("keepalive-time", DURATION, 2 * _S, "Without traffic for so long a connection is asked whether it lives."),
-    Flag("keepalive-timeout", DURATION, 6 * _S, "Without an answer for so long it counts as lost."),
-    Flag("max-request-bytes", INT, 0, "Largest message to send; 0 is 2 MiB."),
-    Flag("max-recv-bytes", INT, 0, "Largest message to accept; 0 is 2 GiB."),
-    text("user", "User, as NAME or NAME:PASSWORD; without a password it is asked for."),
-    text("password", "The user's password; all of --user is the name then."),
-    text("auth-jwt-token", "A token in the place of user and password."),
-    text("cacert", "Trust only servers whose certificates these authorities signed."),
-    text("cert", "The client's certificate."),
-    text("key", "Its key."),
-    switch("insecure-transport", "Speak without TLS where nothing else asks for it.", default=True),
-    switch("insecure-skip-tls-verify", "Accept any certificate: for tests alone."),
-    text("discovery-srv", "Take the endpoints from the SRV records of this domain.", short="d"),
-    text("discovery-srv-name", "What is added to the names of these records."),
-    switch("insecure-discovery", "Accept records without TLS.", default=True),
-    switch("debug", "Tell on standard error what is set."),
+    switch("hex", "Print byte strings in hexadecimal."),
+    Flag("command-timeout", DURATION, 5 * _S, "Timeout for each request, including the time to connect."),
+    Flag("dial-timeout", DURATION, 2 * _S, "Timeout for authentication."),
+    Flag("keepalive-time", DURATION, 2 * _S, "Idle time before a keepalive ping is sent."),
+    Flag("keepalive-timeout", DURATION, 6 * _S, "Timeout for the response to a keepalive ping."),
+    Flag("max-request-bytes", INT, 0, "Maximum request size in bytes; 0 means 2 MiB."),
+    Flag("max-recv-bytes", INT, 0, "Maximum response size in bytes; 0 means 2 GiB."),
+    text("user", "User for authentication, as NAME or NAME:PASSWORD; prompts for a missing password."),
+    text("password", "Password for authentication; --user is then only the name."),
+    text("auth-jwt-token", "JWT for authentication, instead of a user and password."),
+    text("cacert", "CA bundle for verifying server certificates."),
+    text("cert", "TLS client certificate file (mTLS)."),
+    text("key", "TLS private key file for --cert."),
+    switch("insecure-transport", "Connect without TLS unless an endpoint or TLS flag requires it.", default=True),
+    switch("insecure-skip-tls-verify", "Do not verify server certificates. For testing only."),
+    text("discovery-srv", "Domain for DNS SRV discovery of the endpoints.", short="d"),
+    text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
+    switch("insecure-discovery", "Accept SRV records of endpoints without TLS.", default=True),
+    switch("debug", "Print the effective settings to standard error."),
 )
 """Flags that all commands take, and that have variables: KVORUMCTL_ENDPOINTS, ETCDCTL_ENDPOINTS."""
 
@@ -44,8 +44,8 @@ _TABLED: Final = ("simple", "json", "fields", "table")
 _KEYS: Final = ("simple", "json", "fields", "protobuf")
 _PLAIN: Final = ("simple", "json", "protobuf")
 
-_PREFIX: Final = switch("prefix", "All keys that begin with KEY.")
-_FROM_KEY: Final = switch("from-key", "All keys from KEY on.")
+_PREFIX: Final = switch("prefix", "Select all keys with the prefix KEY.")
+_FROM_KEY: Final = switch("from-key", "Select all keys greater than or equal to KEY.")
 
 GET: Final = Command(
     "get",
@@ -55,23 +55,23 @@ GET: Final = Command(
     (
         _PREFIX,
         _FROM_KEY,
-        number("limit", "At most so many keys; 0 is all."),
-        number("rev", "Read the store as it was at this revision; 0 is now."),
-        text("order", "ASCEND or DESCEND.", values=("ASCEND", "DESCEND")),
+        number("limit", "Maximum number of keys to return; 0 means no limit."),
+        number("rev", "Revision to read at; 0 means the latest."),
+        text("order", "Sort order: ASCEND or DESCEND.", values=("ASCEND", "DESCEND")),
         text(
             "sort-by",
-            "CREATE, KEY, MODIFY, VALUE or VERSION.",
+            "Sort target: CREATE, KEY, MODIFY, VALUE or VERSION.",
             values=("CREATE", "KEY", "MODIFY", "VALUE", "VERSION"),
         ),
-        text("consistency", "l: all that is acknowledged; s: what one member has.", "l", values=("l", "s")),
-        switch("keys-only", "Keys without values."),
-        switch("count-only", "Only how many there are (with -w fields)."),
-        switch("print-value-only", "Only the values (with -w simple)."),
-        number("min-create-rev", "Leave out what was created before."),
-        number("max-create-rev", "Leave out what was created after."),
-        number("min-mod-rev", "Leave out what was changed last before."),
-        number("max-mod-rev", "Leave out what was changed last after."),
-        switch("stream", "Get it in pieces: for much data."),
+        text("consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")),
+        switch("keys-only", "Return only keys, without values."),
+        switch("count-only", "Return only the number of keys (requires -w fields)."),
+        switch("print-value-only", "Print only values (requires -w simple)."),
+        number("min-create-rev", "Return only keys with at least this create revision."),
+        number("max-create-rev", "Return only keys with at most this create revision."),
+        number("min-mod-rev", "Return only keys with at least this mod revision."),
+        number("max-mod-rev", "Return only keys with at most this mod revision."),
+        switch("stream", "Stream a large result in chunks (RangeStream)."),
     ),
     formats=_KEYS,
 )
@@ -81,12 +81,12 @@ PUT: Final = Command(
     "kvorum.ctl.subcommands.kv:put",
     "KEY [VALUE]",
     (
-        text("lease", "The lease, in hex, that the key ends with.", "0"),
-        switch("prev-kv", "Tell what was there before."),
-        switch("ignore-value", "Keep the value."),
-        switch("ignore-lease", "Keep the lease."),
+        text("lease", "ID of the lease to attach the key to, in hexadecimal.", "0"),
+        switch("prev-kv", "Also print the previous key-value pair."),
+        switch("ignore-value", "Keep the key's current value."),
+        switch("ignore-lease", "Keep the key's current lease."),
     ),
-    more="Without VALUE it is read from standard input. `put KEY -- VALUE` takes one that begins with a dash.",
+    more="If VALUE is omitted, it is read from standard input. Use `put KEY -- VALUE` if it starts with a dash.",
     formats=_KEYS,
 )
 DEL: Final = Command(
@@ -97,23 +97,23 @@ DEL: Final = Command(
     (
         _PREFIX,
         _FROM_KEY,
-        switch("prev-kv", "Tell what was deleted."),
-        switch("range", "END is meant: the keys from KEY up to END."),
+        switch("prev-kv", "Also print the deleted key-value pairs."),
+        switch("range", "Confirm deletion of the range [KEY, END), without a warning."),
     ),
     formats=_KEYS,
 )
 WATCH: Final = Command(
     "watch",
-    "Follow what happens to a key or a range of keys.",
+    "Watch a key or a range of keys for changes.",
     "kvorum.ctl.subcommands.watch:watch",
     "[KEY [END]] [-- PROGRAM ARGUMENT…]",
     (
-        switch("interactive", "Read commands from standard input.", short="i"),
-        switch("prefix", "All keys that begin with KEY."),
-        number("rev", "Begin with this revision; 0 is now."),
-        switch("prev-kv", "Tell what was there before."),
-        switch("progress-notify", "Tell the revision now and then, when nothing happens."),
-        text("format", "A line for each event, such as '{type} {key} {value:q}'; {nothing} lists the names."),
+        switch("interactive", "Read watch commands from standard input.", short="i"),
+        switch("prefix", "Select all keys with the prefix KEY."),
+        number("rev", "Revision to start watching from; 0 means new events only."),
+        switch("prev-kv", "Also print the previous key-value pair."),
+        switch("progress-notify", "Print periodic progress notifications while there are no events."),
+        text("format", "Event template, such as '{type} {key} {value:q}'; an unknown field lists all fields."),
     ),
     formats=_KEYS,
 )
@@ -140,9 +140,9 @@ def _benchmark(name: str, help: str, *flags: Flag) -> Command:
 
 
 _CONSISTENCY: Final = text(
-    "consistency", "l: all that is acknowledged; s: what one member has.", "l", values=("l", "s")
+    "consistency", "Read consistency: l (linearizable) or s (serializable).", "l", values=("l", "s")
 )
-_PEER_URLS: Final = text("peer-urls", "Where the other members reach it, comma separated.")
+_PEER_URLS: Final = text("peer-urls", "Comma-separated peer URLs of the member.")
 _MEMBER: Final = "kvorum.ctl.subcommands.members"
 _MAINTENANCE: Final = "kvorum.ctl.subcommands.maintenance"
 _ENDPOINTS: Final = "kvorum.ctl.subcommands.endpoints"
@@ -157,16 +157,16 @@ _RESTORE: Final = (
 )
 """What etcdctl took with snapshots before etcdutl did."""
 
-_ASK: Final = switch("interactive", "Ask for the password on the terminal; else it is read from there.", default=True)
+_ASK: Final = switch("interactive", "Prompt for the password; if false, read it from standard input.", default=True)
 _NEW_USER: Final = (
-    text("new-user-password", "The password; all of the argument is the name then."),
-    switch("no-password", "Let the user in by certificate alone."),
+    text("new-user-password", "Password of the new user; the argument is then only the name."),
+    switch("no-password", "Create a user without a password, for certificate authentication only."),
     _ASK,
 )
 
 ROOT: Final = Command(
     "kvorumctl",
-    "Reads, writes and looks after a kvorum or etcd cluster.",
+    "Command-line client for kvorum and etcd clusters.",
     flags=GLOBAL,
     commands=(
         GET,
@@ -174,121 +174,130 @@ ROOT: Final = Command(
         DEL,
         Command(
             "txn",
-            "Carry out several requests at once, if conditions hold.",
+            "Run a transaction: execute requests atomically, depending on comparisons.",
             "kvorum.ctl.subcommands.txn:txn",
             "",
-            (switch("interactive", "Say what is read next, as on a terminal.", short="i"),),
+            (switch("interactive", "Prompt for each block of the transaction.", short="i"),),
             more=(
-                "Standard input has three blocks, each ended by an empty line: comparisons, the requests if all hold,\n"
-                'and those if one does not. A comparison is `mod("key") > "0"`, a request `put key "a value"`.'
+                "Standard input has three blocks, each followed by an empty line: comparisons, success requests\n"
+                'and failure requests. A comparison is `mod("key") > "0"`, a request `put key "a value"`.'
             ),
             formats=_KEYS,
         ),
         Command(
             "compaction",
-            "Forget the history before a revision.",
+            "Compact the key history before a revision.",
             "kvorum.ctl.subcommands.kv:compaction",
             "REVISION",
-            (switch("physical", "Wait until it is removed from the disk, too."),),
+            (switch("physical", "Wait until the compacted revisions are removed from storage."),),
         ),
         WATCH,
         _group(
             "lease",
-            "Leases: keys that end with their owner.",
-            Command("grant", "Make a lease.", f"{_LEASES}:grant", "TTL", formats=_KEYS),
+            "Manage leases, which delete their keys when they expire.",
+            Command("grant", "Grant a lease with a TTL in seconds.", f"{_LEASES}:grant", "TTL", formats=_KEYS),
             Command(
-                "revoke", "End a lease and its keys.", f"{_LEASES}:revoke", "ID", formats=("simple", "json", "fields")
+                "revoke",
+                "Revoke a lease and delete its keys.",
+                f"{_LEASES}:revoke",
+                "ID",
+                formats=("simple", "json", "fields"),
             ),
             Command(
                 "timetolive",
-                "Tell how long a lease still lives.",
+                "Print the remaining TTL of a lease.",
                 f"{_LEASES}:time_to_live",
                 "ID",
-                (switch("keys", "Tell its keys, too."),),
+                (switch("keys", "Also list the keys attached to the lease."),),
                 formats=_KEYS,
             ),
             Command("list", "List all leases.", f"{_LEASES}:leases", formats=_KEYS),
             Command(
                 "keep-alive",
-                "Renew a lease until it ends.",
+                "Renew a lease continuously.",
                 f"{_LEASES}:keep_alive",
                 "ID",
-                (switch("once", "Only once."),),
+                (switch("once", "Renew the lease once and exit."),),
                 formats=_KEYS,
             ),
         ),
         _group(
             "endpoint",
-            "What the endpoints say of themselves.",
-            Command("status", "Version, sizes, leader and place in the log.", f"{_ENDPOINTS}:status", formats=_TABLED),
-            Command("health", "Whether they serve.", f"{_ENDPOINTS}:health", formats=_TABLED),
+            "Query the status, health or hash of endpoints.",
             Command(
-                "hashkv",
-                "A hash of all keys and their history: equal where the data is.",
-                f"{_ENDPOINTS}:hash_kv",
-                "",
-                (number("rev", "Up to this revision; 0 is the latest."),),
+                "status",
+                "Print each endpoint's version, DB size, leadership and Raft index.",
+                f"{_ENDPOINTS}:status",
                 formats=_TABLED,
             ),
-            flags=(switch("cluster", "Ask all members of the cluster."),),
+            Command("health", "Check the health of each endpoint.", f"{_ENDPOINTS}:health", formats=_TABLED),
+            Command(
+                "hashkv",
+                "Print each endpoint's hash of the key history, to check consistency.",
+                f"{_ENDPOINTS}:hash_kv",
+                "",
+                (number("rev", "Revision to hash up to; 0 means the latest."),),
+                formats=_TABLED,
+            ),
+            flags=(switch("cluster", "Query all endpoints from the member list."),),
         ),
         _group(
             "member",
-            "The cluster's members.",
-            Command("list", "List them.", f"{_MEMBER}:members", "", (_CONSISTENCY,), formats=ALL_FORMATS),
+            "Manage cluster membership.",
+            Command("list", "List the members.", f"{_MEMBER}:members", "", (_CONSISTENCY,), formats=ALL_FORMATS),
             Command(
                 "add",
-                "Add a member before it starts.",
+                "Add a member to the cluster, before starting it.",
                 f"{_MEMBER}:add",
                 "NAME",
-                (_PEER_URLS, switch("learner", "It gets the data, and has no vote.")),
+                (_PEER_URLS, switch("learner", "Add the member as a non-voting learner.")),
                 formats=_PLAIN,
             ),
             Command("remove", "Remove a member.", f"{_MEMBER}:remove", "ID", formats=_PLAIN),
             Command("update", "Change a member's peer URLs.", f"{_MEMBER}:update", "ID", (_PEER_URLS,), formats=_PLAIN),
-            Command("promote", "Give a learner a vote.", f"{_MEMBER}:promote", "ID", formats=_PLAIN),
+            Command("promote", "Promote a learner to a voting member.", f"{_MEMBER}:promote", "ID", formats=_PLAIN),
         ),
         _group(
             "alarm",
-            "Alarms: members without space, or with damaged data.",
-            Command("list", "List them.", f"{_MAINTENANCE}:alarms", formats=_KEYS),
-            Command("disarm", "End all alarms.", f"{_MAINTENANCE}:disarm", formats=_KEYS),
+            "Manage NOSPACE and CORRUPT alarms.",
+            Command("list", "List the active alarms.", f"{_MAINTENANCE}:alarms", formats=_KEYS),
+            Command("disarm", "Disarm all alarms.", f"{_MAINTENANCE}:disarm", formats=_KEYS),
         ),
         Command(
             "defrag",
-            "Give free space of the database back, one member after the other.",
+            "Defragment members one at a time to reclaim disk space.",
             f"{_MAINTENANCE}:defragment",
             "",
-            (switch("cluster", "All members of the cluster."),),
+            (switch("cluster", "Defragment all endpoints from the member list."),),
         ),
         _group(
             "user",
-            "Users of the cluster.",
+            "Manage users.",
             Command("add", "Add a user.", f"{_USERS}:user_add", "NAME[:PASSWORD]", _NEW_USER, formats=_KEYS),
             Command("delete", "Delete a user.", f"{_USERS}:user_delete", "NAME", formats=_KEYS),
             Command(
                 "get",
-                "Tell a user's roles.",
+                "Print a user's roles.",
                 f"{_USERS}:user_get",
                 "NAME",
-                (switch("detail", "Tell what the roles may do, too."),),
+                (switch("detail", "Also print the permissions of each role."),),
                 formats=_PLAIN,
             ),
             Command("list", "List the users.", f"{_USERS}:user_list", formats=_PLAIN),
-            Command("passwd", "Change a password.", f"{_USERS}:user_password", "NAME", (_ASK,), formats=_KEYS),
-            Command("grant-role", "Give a user a role.", f"{_USERS}:user_grant", "NAME ROLE", formats=_KEYS),
-            Command("revoke-role", "Take a role away.", f"{_USERS}:user_revoke", "NAME ROLE", formats=_KEYS),
+            Command("passwd", "Change a user's password.", f"{_USERS}:user_password", "NAME", (_ASK,), formats=_KEYS),
+            Command("grant-role", "Grant a role to a user.", f"{_USERS}:user_grant", "NAME ROLE", formats=_KEYS),
+            Command("revoke-role", "Revoke a role from a user.", f"{_USERS}:user_revoke", "NAME ROLE", formats=_KEYS),
         ),
         _group(
             "role",
-            "Roles: which keys users may read and write.",
+            "Manage roles and their key permissions (RBAC).",
             Command("add", "Add a role.", f"{_USERS}:role_add", "ROLE", formats=_KEYS),
             Command("delete", "Delete a role.", f"{_USERS}:role_delete", "ROLE", formats=_KEYS),
-            Command("get", "Tell what a role may do.", f"{_USERS}:role_get", "ROLE", formats=_KEYS),
+            Command("get", "Print a role's permissions.", f"{_USERS}:role_get", "ROLE", formats=_KEYS),
             Command("list", "List the roles.", f"{_USERS}:role_list", formats=_KEYS),
             Command(
                 "grant-permission",
-                "Let a role read or write keys.",
+                "Grant a role permission to read or write keys.",
                 f"{_USERS}:role_grant",
                 "ROLE read|write|readwrite KEY [END]",
                 (_PREFIX, _FROM_KEY),
@@ -296,7 +305,7 @@ ROOT: Final = Command(
             ),
             Command(
                 "revoke-permission",
-                "Take a permission back: for exactly the keys that it was given for.",
+                "Revoke a permission from a role; the range must match the grant exactly.",
                 f"{_USERS}:role_revoke",
                 "ROLE KEY [END]",
                 (_PREFIX, _FROM_KEY),
@@ -305,95 +314,101 @@ ROOT: Final = Command(
         ),
         _group(
             "auth",
-            "Whether the cluster asks who calls.",
-            Command("enable", "From now on only users may do anything.", f"{_USERS}:auth_enable"),
-            Command("disable", "Serve everybody.", f"{_USERS}:auth_disable"),
-            Command("status", "Tell which it is.", f"{_USERS}:auth_status", formats=_PLAIN),
+            "Manage authentication.",
+            Command("enable", "Enable authentication.", f"{_USERS}:auth_enable"),
+            Command("disable", "Disable authentication.", f"{_USERS}:auth_disable"),
+            Command("status", "Print whether authentication is enabled.", f"{_USERS}:auth_status", formats=_PLAIN),
         ),
         _group(
             "snapshot",
-            "Copies of a member's whole database.",
-            Command("save", "Save one into a file, which `kvorumutl snapshot restore` takes.", _SAVE, "FILE"),
+            "Back up a member's database.",
+            Command("save", "Save a snapshot to a file, for `kvorumutl snapshot restore`.", _SAVE, "FILE"),
             *(
-                Command(name, "Of kvorumutl.", "kvorum.ctl.subcommands.snapshots:moved", "FILE", _RESTORE, hidden=True)
+                Command(name, "Use kvorumutl.", "kvorum.ctl.subcommands.snapshots:moved", "FILE", _RESTORE, hidden=True)
                 for name in ("status", "restore")
             ),
         ),
         Command(
             "lock",
-            "Hold a lock until a signal comes, or while a program runs.",
+            "Acquire a distributed lock and hold it until interrupted, or while a program runs.",
             "kvorum.ctl.subcommands.locks:lock",
             "NAME [-- PROGRAM ARGUMENT…]",
             (
-                number("ttl", "Seconds after which others get it when this ends without a word.", 10),
+                number("ttl", "Lease TTL in seconds: how long the lock outlives a crashed holder.", 10),
                 switch("terminate-on-loss", "If the lock is lost, send the program SIGTERM, and SIGKILL after 5 s."),
             ),
-            more="The program is told ETCD_LOCK_KEY and ETCD_LOCK_REV, a number that grows with every holder.",
+            more="The program's environment has ETCD_LOCK_KEY and ETCD_LOCK_REV, an increasing fencing token.",
             formats=_KEYS,
         ),
         Command(
             "elect",
-            "Stand for election and lead until a signal comes, or tell who leads.",
+            "Campaign in a leader election and lead until interrupted, or observe the election.",
             "kvorum.ctl.subcommands.locks:elect",
             "NAME [PROPOSAL]",
-            (switch("listen", "Only tell each leader.", short="l"),),
+            (switch("listen", "Observe the election and print each leader.", short="l"),),
             formats=_KEYS,
         ),
-        Command("move-leader", "Make another member the leader.", f"{_MAINTENANCE}:move_leader", "ID", formats=_PLAIN),
+        Command(
+            "move-leader",
+            "Transfer Raft leadership to another member.",
+            f"{_MAINTENANCE}:move_leader",
+            "ID",
+            formats=_PLAIN,
+        ),
         _group(
             "downgrade",
-            "Before members of the last minor version join.",
+            "Manage a cluster downgrade to the previous minor version.",
             *(
                 Command(name, help, f"{_MAINTENANCE}:downgrade_{name}", arguments, formats=_PLAIN)
                 for name, help, arguments in (
-                    ("validate", "Tell whether the cluster could.", "VERSION"),
-                    ("enable", "Let them join.", "VERSION"),
-                    ("cancel", "Let them join no more.", ""),
+                    ("validate", "Check whether the cluster can be downgraded to VERSION.", "VERSION"),
+                    ("enable", "Start a downgrade: allow members of VERSION to join.", "VERSION"),
+                    ("cancel", "Cancel the downgrade in progress.", ""),
                 )
             ),
         ),
         Command(
             "make-mirror",
-            "Make another cluster's keys the same as here, and keep them so.",
+            "Mirror keys continuously to another cluster.",
             "kvorum.ctl.subcommands.mirror:make",
             "DESTINATION",
             (
-                text("prefix", "Only keys that begin so."),
-                text("dest-prefix", "What they begin with in the mirror, instead."),
-                switch("no-dest-prefix", "Take the prefix away in the mirror."),
-                number("rev", "Copy nothing, and follow from this revision on."),
-                number("max-txn-ops", "Changes in one transaction, at most.", 128),
-                switch("resume", "Keep in the mirror how far it is, and go on there."),
-                switch("leases", "Give the mirror's keys leases that live as long as those here."),
-                switch("check", "Compare both sides at the end, when a signal has come."),
-                switch("once", "End when all is copied, and compare."),
+                text("prefix", "Mirror only keys with this prefix."),
+                text("dest-prefix", "Prefix that replaces --prefix in the destination."),
+                switch("no-dest-prefix", "Strip --prefix from keys in the destination."),
+                number("rev", "Skip the initial copy and mirror changes from this revision."),
+                number("max-txn-ops", "Maximum number of operations per destination transaction.", 128),
+                switch("resume", "Store the mirror's progress in the destination and resume from it."),
+                switch("leases", "Mirror leases too, and renew them while the source leases exist."),
+                switch("check", "Compare source and destination when a signal stops the mirror."),
+                switch("once", "Copy the keys, compare source and destination, and exit."),
                 switch("prune", "Delete keys under the destination prefix that the source does not have."),
                 text("dest-user", "User of the destination, as NAME or NAME:PASSWORD."),
-                text("dest-password", "This user's password."),
-                text("dest-cacert", "Authorities that signed the destination's certificates."),
-                text("dest-cert", "The client's certificate there."),
-                text("dest-key", "Its key."),
-                switch("dest-insecure-transport", "Speak without TLS there.", default=True),
+                text("dest-password", "Password for --dest-user."),
+                text("dest-cacert", "CA bundle for verifying the destination's certificates."),
+                text("dest-cert", "TLS client certificate file for the destination."),
+                text("dest-key", "TLS private key file for --dest-cert."),
+                switch("dest-insecure-transport", "Connect to the destination without TLS.", default=True),
             ),
         ),
         _group(
             "check",
-            "Whether the cluster is fast enough, and how much memory its data takes.",
+            "Check the cluster's performance and memory usage.",
             *(
                 Command(
                     name,
                     help,
                     f"kvorum.ctl.subcommands.check:{name}",
                     flags=(
-                        text("load", "s, m, l or xl.", "s", values=("s", "m", "l", "xl")),
-                        text("prefix", "What the written keys begin with; there must be none before.", prefix),
-                        switch("auto-compact", "Compact the history afterwards."),
-                        switch("auto-defrag", "Give the space back afterwards."),
+                        text("load", "Workload size: s, m, l or xl.", "s", values=("s", "m", "l", "xl")),
+                        text("prefix", "Prefix for the test keys; it must hold no keys yet.", prefix),
+                        switch("auto-compact", "Compact the key history after the check."),
+                        switch("auto-defrag", "Defragment after the check."),
                     ),
                 )
                 for name, help, prefix in (
-                    ("perf", "Write for a minute, and tell how long that took.", "/etcdctl-check-perf/"),
-                    ("datascale", "Write many keys, and tell what memory they take.", "/etcdctl-check-datascale/"),
+                    ("perf", "Check write throughput and latency for one minute.", "/etcdctl-check-perf/"),
+                    ("datascale", "Write many keys and report the memory used.", "/etcdctl-check-datascale/"),
                 )
             ),
         ),
@@ -417,29 +432,29 @@ ROOT: Final = Command(
         completion.command("kvorumctl"),
         Command(
             "top",
-            "Show what all members do just now.",
+            "Show live metrics of all members.",
             "kvorum.ctl.subcommands.top:top",
             "",
             (
-                Flag("interval", DURATION, 2 * _S, "Between two looks."),
-                number("count", "Looks; 0 is until Ctrl-C on a terminal, and one elsewhere."),
+                Flag("interval", DURATION, 2 * _S, "Refresh interval."),
+                number("count", "Number of refreshes; 0 means until Ctrl-C on a terminal, otherwise one."),
             ),
-            more="`read ms` is what a read takes that a majority confirms, `fsync ms` a sync of the log.",
+            more="`read ms` is the latency of a linearizable read, `fsync ms` that of a WAL sync.",
             formats=("simple",),
         ),
         Command(
             "tree",
-            "Draw the keys as folders, with how many there are.",
+            "Print the keys as a tree with key counts.",
             "kvorum.ctl.subcommands.tree:tree",
             "[PREFIX]",
             (
-                number("depth", "Levels to draw.", 2),
-                number("width", "Children of one folder to draw.", 20),
-                text("separator", "What stands between the parts of a key.", "/"),
+                number("depth", "Maximum depth of the tree.", 2),
+                number("width", "Maximum number of children shown per folder.", 20),
+                text("separator", "Separator between the segments of a key.", "/"),
             ),
             formats=("simple",),
         ),
-        Command("version", "Tell the versions of this tool and of the API.", "kvorum.cli.about:version"),
-        Command("options", "List the flags that all commands take.", f"{_MAINTENANCE}:options"),
+        Command("version", "Print the tool and API versions.", "kvorum.cli.about:version"),
+        Command("options", "List the global flags.", f"{_MAINTENANCE}:options"),
     ),
 )

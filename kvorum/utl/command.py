@@ -13,40 +13,40 @@ FORMATS: Final = ("simple", "json", "fields", "table")
 _CLUSTER: Final = "http://localhost:2380"
 
 _NEW_MEMBER: Final = (
-    text("data-dir", "Where its data goes: a directory that is missing or empty; NAME.kvorum by default."),
+    text("data-dir", "Data directory of the new member; must be missing or empty (default NAME.kvorum)."),
     text("wal-dir", "Separate WAL directory of the new member; must be missing or empty."),
-    text("name", "The member's name.", "default"),
+    text("name", "Name of the new member.", "default"),
     text("initial-cluster", "All members of the new cluster: NAME=URL,…", f"default={_CLUSTER}"),
-    text("initial-cluster-token", "The new cluster's token.", "etcd-cluster"),
-    text("initial-advertise-peer-urls", "The member's own peer URLs, comma separated.", _CLUSTER),
+    text("initial-cluster-token", "Cluster token for bootstrapping the new cluster.", "etcd-cluster"),
+    text("initial-advertise-peer-urls", "Comma-separated peer URLs of the new member.", _CLUSTER),
 )
 """Who the new member is, and where its data goes."""
 
 _SNAPSHOT: Final = Command(
     "snapshot",
-    "Snapshots: `kvorumctl snapshot save FILE` makes one of a running member.",
+    "Inspect and restore snapshots taken with `kvorumctl snapshot save`.",
     commands=(
         Command(
             "status",
-            "Tell what a snapshot holds, and whether all of it can be read.",
+            "Verify a snapshot and print its hash, revision, key count and size.",
             "kvorum.utl.reports:status",
             "FILE",
             formats=FORMATS,
         ),
         Command(
             "restore",
-            "Make the data directory of a new cluster's member.",
+            "Restore a snapshot into the data directory of a new cluster's member.",
             "kvorum.utl.restore_commands:restore",
             "FILE",
             (
                 *_NEW_MEMBER,
                 text("from-wal-dir", "WAL directory of the data directory to restore, if it has a separate one."),
-                switch("skip-hash-check", "Take a file without a checksum, too: one copied from a data directory."),
-                Flag("bump-revision", UINT, 0, "How much to add to the revision, so that no client has seen it yet."),
-                switch("mark-compacted", "Compact what lies before the new revision; needed with --bump-revision."),
+                switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
+                Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
+                switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
                 Flag("initial-memory-map-size", UINT, 0, "Ignored with a warning: no database is mapped into memory."),
             ),
-            more="Each member of the new cluster is made of the same file, under its own name. "
+            more="Restore every member of the new cluster from the same file, each with its own --name. "
             "FILE may also be the data directory of a stopped kvorum member, or only its store (member/db).",
         ),
     ),
@@ -54,36 +54,36 @@ _SNAPSHOT: Final = Command(
 
 ROOT: Final = Command(
     "kvorumutl",
-    "Works on files of kvorum and of etcd, without a member.",
+    "Offline tool for snapshots and data directories of kvorum and etcd.",
     flags=(
-        text("write-out", f"Format of the output: {', '.join(FORMATS)}.", "simple", "w", FORMATS),
-        Flag("timeout", DURATION, 10_000_000_000, "How long to wait for a file that is in use; 0 is for ever."),
+        text("write-out", f"Output format: {', '.join(FORMATS)}.", "simple", "w", FORMATS),
+        Flag("timeout", DURATION, 10_000_000_000, "Timeout for acquiring a file lock; 0 waits indefinitely."),
     ),
     commands=(
         _SNAPSHOT,
         Command(
             "hashkv",
-            "Tell the hash of the keys and their history in a file, as members answer HashKV.",
+            "Print the hash of the key history in a file, as the HashKV RPC computes it.",
             "kvorum.utl.reports:hashkv",
             "FILE",
-            (number("rev", "At this revision; 0 is the last."),),
+            (number("rev", "Revision to hash up to; 0 means the latest."),),
             formats=FORMATS,
         ),
         Command(
             "migrate",
-            "Make the data directory of a new cluster's member from that of a stopped etcd.",
+            "Migrate a stopped etcd member's data into the data directory of a new cluster's member.",
             "kvorum.utl.restore_commands:migrate",
             flags=(
-                text("from", "The data directory of etcd, which stays as it is."),
-                text("from-wal-dir", "Where its log is, if not in there."),
-                switch("without-log", "Take its database as it is, if the log is lost: its last writes may be."),
+                text("from", "etcd data directory to migrate; it is not modified."),
+                text("from-wal-dir", "etcd's WAL directory, if it has a separate one."),
+                switch("without-log", "Migrate only the database, if the WAL is lost; recent writes may be missing."),
                 *_NEW_MEMBER,
             ),
-            more="What a crash has left in the log alone is executed from there.",
+            more="Entries that are only in the WAL after a crash are replayed.",
         ),
         Command(
             "defrag",
-            "Give back the space that deleted and overwritten data takes on the disk of a stopped member.",
+            "Defragment a stopped member to reclaim the disk space of deleted and overwritten data.",
             "kvorum.utl.defrag:defrag",
             flags=(text("data-dir", "The member's data directory."),),
         ),
@@ -95,8 +95,8 @@ ROOT: Final = Command(
             (text("wal-dir", "The member's WAL directory, if it has a separate one."),),
         ),
         completion.command("kvorumutl"),
-        Command("version", "Tell the versions of this tool and of the API.", "kvorum.cli.about:version"),
-        Command("options", "List the flags that all commands take.", "kvorum.cli.about:options"),
+        Command("version", "Print the tool and API versions.", "kvorum.cli.about:version"),
+        Command("options", "List the global flags.", "kvorum.cli.about:options"),
     ),
 )
 
