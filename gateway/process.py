@@ -180,7 +180,7 @@ class Gateway:
         """Leave further connections in the kernel's queue."""
         self._epoll.unregister(self._listener_fd)
         self._accepting = False
-        self._log.warn("accepting no connections for now", reason=reason, connections=self._connections)
+        self._log.warn("paused accepting connections", reason=reason, connections=self._connections)
 
     def _accept_again(self) -> None:
         """Accept again once a fiftieth of the places is free, so that a full gateway does not say so all the time."""
@@ -205,7 +205,7 @@ class Gateway:
         if place is None:
             if not self._told_that_none_is_active:
                 self._told_that_none_is_active = True
-                self._log.error("no endpoint is active: connections are closed")
+                self._log.error("no active endpoint; closing client connections")
             self._dismiss(client)
             return
         endpoint = self._balance.endpoints[place]

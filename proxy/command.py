@@ -83,7 +83,7 @@ def start(call: Invocation) -> int:
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         if flags["enable-pprof"]:
-            logger.warn("flag has no meaning in kvorum and is ignored", flag="--enable-pprof")
+            logger.warn("flag has no effect in kvorum and is ignored", flag="--enable-pprof")
         return serve(config, logger)
     except StartFailed as error:
         sys.stderr.write(f"{error}\n")

@@ -144,7 +144,7 @@ class Registry:
         if self._stopped:
             return
         if code:
-            self._logger.warn("the registered proxies cannot be read", error=text)
+            self._logger.warn("cannot read the registered proxies", error=text)
             self._call_later(RETRY_S, self.start)
             return
         before = set(self._members)
@@ -183,7 +183,7 @@ class Registry:
     def _put(self, key: bytes, value: bytes) -> None:
         member = registered_member(value)
         if member is None:
-            self._logger.warn("no registration of a proxy", key=key.decode("utf-8", "backslashreplace"))
+            self._logger.warn("invalid proxy registration", key=key.decode("utf-8", "backslashreplace"))
         elif key in self._members or len(self._members) < MOST_PROXIES:
             self._members[key] = member
 

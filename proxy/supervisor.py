@@ -62,7 +62,7 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
     if listen_tls is not None:
         _check(lambda: listen_context(listen_tls))
         if listen_tls.crl_file and not listen_tls.trusted_ca_file:
-            logger.warn("certificates are revoked, but nobody is asked for one", crl_file=listen_tls.crl_file)
+            logger.warn("the CRL has no effect: client certificates are not required", crl_file=listen_tls.crl_file)
     raise_fd_limit()
     places = listeners.bind_clients(config.listen_addr, config.workers)
     metrics = listeners.bind_url(config.metrics_addr) if config.metrics_addr is not None else None
@@ -337,7 +337,7 @@ class Supervisor:
             elif SILENCE_S / 2 < now - worker.heard_s <= BUSY_LIMIT_S and worker.activity.is_busy():
                 worker.limit_s = max(worker.limit_s, now - worker.heard_s + SILENCE_S)
             elif now - worker.heard_s > worker.limit_s:
-                self._logger.error("a worker is silent and is killed", worker=worker.index)
+                self._logger.error("killing an unresponsive worker", worker=worker.index)
                 worker.heard_s = now
                 worker.process.kill()
         return True
@@ -385,7 +385,7 @@ class Supervisor:
             return True
         failed = 0 if worker.ready else self._unready.get(worker.index, 0) + 1
         self._unready[worker.index] = failed
-        self._logger.error("a worker ended", worker=worker.index, was_ready=worker.ready)
+        self._logger.error("a worker exited", worker=worker.index, was_ready=worker.ready)
         if failed == UNREADY_MAX:
             self._logger.fatal("a worker cannot be started", worker=worker.index)
             return False

@@ -275,9 +275,7 @@ def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
     text = error.message
     if not text.startswith("etcdserver: ") and not isinstance(error, Unavailable):  # which says what is in the way
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
-    return CommandFailed(
-        text, code, "The write may have been applied: read before you repeat it." * error.maybe_applied
-    )
+    return CommandFailed(text, code, "The write may have been applied: check before you retry." * error.maybe_applied)
 
 
 def _grpc_error(code: str, text: str) -> str:

@@ -39,7 +39,7 @@ def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Ma
         known |= {ours, theirs}
         if flag.name in from_command_line:
             if environment.get(theirs):
-                raise CommandFailed(f"both --{flag.name} and the variable {theirs} are given: leave one of them out")
+                raise CommandFailed(f"both --{flag.name} and the variable {theirs} are set: unset one of them")
             continue
         value = environment.get(ours) or environment.get(theirs)
         if value:

@@ -34,8 +34,8 @@ def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
     path = f"{data_dir}/member/db"
     if not datadir.holds_database(path):
         if (Path(data_dir) / "member" / "snap" / "db").is_file():
-            raise DataDirError(f"{data_dir} is a data directory of etcd: use its own tool, etcdutl")
-        raise DataDirError(f"{data_dir} is no data directory of kvorum: it has no database in member/db")
+            raise DataDirError(f"{data_dir} is an etcd data directory: use etcdutl")
+        raise DataDirError(f"{data_dir} is not a kvorum data directory: it has no database in member/db")
     lock = datadir.lock(data_dir, patience_s)
     try:
         with read_store(Path(path)) as unchanged:  # a damaged store stays as it is

@@ -34,7 +34,7 @@ _ADDS: Final = (0, 3)
 _REMOVES: Final = 1
 """What an entry does, and a change of members."""
 
-_ANOTHER: Final = "take over another member, or restore a snapshot of one that runs"
+_ANOTHER: Final = "migrate another member, or restore a snapshot of a running one"
 
 
 class Source(NamedTuple):
@@ -65,17 +65,16 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
             members = _members(file, written.entries(index))
             if members > 1:
                 log.warn(
-                    "this was one of several members, and others may hold later writes: take over the one whose log "
-                    "goes furthest",
+                    "other members may hold later writes: migrate the one with the highest log index",
                     members=members,
                     last_term=written.last_term,
                     last_index=written.last_index,
                 )
         warn_of_v2_keys(snap, written, log)
-        log.info("taking over the data of etcd", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
+        log.info("migrating etcd data", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
         revision = make_data_dir(member, identity, _Fill(file, index, _cluster_version(file), written), log)
     executed = 0 if written is None else max(0, written.last_index - index)
-    log.info("took over the data of etcd", data_dir=member.data_dir, revision=revision, entries_from_log=executed)
+    log.info("migrated etcd data", data_dir=member.data_dir, revision=revision, entries_from_log=executed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +94,7 @@ class _Fill:
             if self.log is None or count <= 0:
                 return taken.run(0, own_rows, cursor)
             taken.run(0, (), Cursor(self.index))
-        with ProgressBar("executing the log", count) as progress:
+        with ProgressBar("replaying the WAL", count) as progress:
             rest = EtcdWalImport(database, self.version)
             rest.execute(_counted(self.log.entries(self.index), progress))
             return rest.finish(own_rows, cursor)
@@ -108,12 +107,12 @@ def _counted(entries: Iterable[LogEntry], progress: ProgressBar) -> Iterator[Log
 
 
 def _snap_directory(data_dir: Path) -> Path:
-    """Where the database lies. Raises DataDirError for what is no data directory of etcd."""
+    """Where the database lies. Raises DataDirError for what is not an etcd data directory."""
     if (data_dir / "member" / "identity").exists():
-        raise DataDirError(f"{data_dir} is a data directory of kvorum: a member starts on it as it is")
+        raise DataDirError(f"{data_dir} is already a kvorum data directory and needs no migration")
     snap = data_dir / "member" / "snap"
     if not (snap / "db").is_file():
-        raise DataDirError(f"{data_dir} is no data directory of etcd: it has no file member/snap/db")
+        raise DataDirError(f"{data_dir} is not an etcd data directory: it has no file member/snap/db")
     return snap
 
 
@@ -124,7 +123,7 @@ def _received(snap: Path, index: int) -> Iterator[int]:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        raise Damaged(f"the log goes on from entry {index}, and its database {path} is missing: {_ANOTHER}") from None
+        raise Damaged(f"the WAL continues from entry {index}, and its database {path} is missing: {_ANOTHER}") from None
     try:
         yield descriptor
     finally:
@@ -159,20 +158,20 @@ def _read_log(source: Source, log: Logger) -> EtcdLog:
     found = EtcdLog(directory) if directory.is_dir() else None
     if found is None or found.is_empty:
         raise DataDirError(
-            f"there is no log in {directory}, and the last writes may stand there alone: name its directory with "
-            "--from-wal-dir, or take the database as it is with --without-log"
+            f"there is no WAL in {directory}, and the database may lack recent writes: specify its directory with "
+            "--from-wal-dir, or migrate only the database with --without-log"
         )
     if found.torn is not None:
-        log.warn("left out a torn write at the log's end", file=str(found.torn.file), offset=found.torn.offset)
+        log.warn("ignored a torn write at the end of the WAL", file=str(found.torn.file), offset=found.torn.offset)
     return found
 
 
 def _check_complete(written: EtcdLog, index: int) -> None:
     if written.begins_after(index):
         raise Damaged(
-            f"the database stands at entry {index}, and the log begins after that with entry {written.first_index}: "
-            f"what lies between is missing; {_ANOTHER}"
+            f"the database is at entry {index}, but the WAL starts at entry {written.first_index}: "
+            f"the entries between are missing; {_ANOTHER}"
         )
     last = max(index, written.last_index)
     if written.commit > last:
-        raise Damaged(f"the log ends at entry {last}, but {written.commit} were committed: {_ANOTHER}")
+        raise Damaged(f"the WAL ends at entry {last}, but {written.commit} were committed: {_ANOTHER}")

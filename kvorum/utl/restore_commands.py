@@ -45,7 +45,7 @@ def migrate(call: Invocation) -> None:
     if not given["from"]:
         raise BadFlag('required flag(s) "from" not set')
     if given.arguments:
-        raise CommandFailed("migrate takes no arguments, but flags alone", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("migrate takes no arguments, only flags", EXIT_BAD_ARGUMENTS)
     log = _log()
     source = migrating.Source(given["from"], given["from-wal-dir"], given["without-log"], patience_s(call))
     with told("open"):

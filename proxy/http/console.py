@@ -34,7 +34,7 @@ SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
 
 COUNT_ALL: Final = RangeRequest(key=b"\0", range_end=b"\0", count_only=True).SerializeToString()
 
-FROM_ELSEWHERE: Final = "a page of another site asks: its address is not the one that this proxy is reached at\n"
+FROM_ELSEWHERE: Final = "cross-origin request rejected: the Origin header does not match this proxy's address\n"
 
 
 class ConsoleHttp:

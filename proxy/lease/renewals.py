@@ -178,7 +178,7 @@ class Renewals:
     def answered(self, reply: LeaseKeepAliveResponse) -> list[Ask]:
         """Upstream answered a renewal; those who get this reply. Raises ValueError when it is not the oldest one's."""
         if not self._in_flight or self._in_flight[0][0] != reply.ID:
-            raise ValueError(f"an answer for lease {reply.ID:016x}, which was not next")
+            raise ValueError(f"out-of-order response for lease {reply.ID:016x}")
         lease_id, lease = self._in_flight.popleft()
         if not self._queue:
             self._window = MAX_IN_FLIGHT

@@ -101,11 +101,11 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
         where = f"{path}:{mark.line + 1}" if mark is not None else path
         has_nbsp = "\xa0" in (text if isinstance(text, str) else text.decode(errors="replace"))
         hint = "; the file contains a no-break space (U+00A0)" if has_nbsp else ""
-        raise NamespacesFileError(f"{where}: no valid YAML: {error.problem or error.context}{hint}") from None
+        raise NamespacesFileError(f"{where}: invalid YAML: {error.problem or error.context}{hint}") from None
     except (yaml.YAMLError, UnicodeDecodeError) as error:
-        raise NamespacesFileError(f"{path}: no valid YAML: {str(error).splitlines()[0]}") from None
+        raise NamespacesFileError(f"{path}: invalid YAML: {str(error).splitlines()[0]}") from None
     except RecursionError:  # of the parser, after some hundred levels
-        raise NamespacesFileError(f"{path}: no valid YAML: nested too deeply") from None
+        raise NamespacesFileError(f"{path}: invalid YAML: nested too deeply") from None
     if root is None:
         raise NamespacesFileError(f"{path}: the file is empty")
     return _File(path).read(root)
@@ -139,7 +139,7 @@ class _File:
         if not nodes:
             raise self._error(fields["tenants"], "tenants", "has no tenant")
         if len(nodes) > MOST_TENANTS:
-            raise self._error(fields["tenants"], "tenants", f"has {len(nodes)} tenants; {MOST_TENANTS} are the most")
+            raise self._error(fields["tenants"], "tenants", f"has {len(nodes)} tenants; the maximum is {MOST_TENANTS}")
         tenants = [self._tenant(node, f"tenants[{index}]") for index, node in enumerate(nodes)]
         self._check_unique(nodes, tenants)
         self._check_overlap(nodes, tenants)
@@ -163,7 +163,9 @@ class _File:
         }
         default = self._flag(fields["default"], f"{where}.default") if "default" in fields else False
         if not default and not any(names.values()):
-            raise self._error(node, where, "nobody is this tenant: give users, common_names, authorities or default")
+            raise self._error(
+                node, where, "no client maps to this tenant: set users, common_names, authorities or default"
+            )
         return TenantEntry(
             name=self._string(fields["name"], f"{where}.name"),
             namespace=self._namespace(fields["namespace"], f"{where}.namespace"),
@@ -239,7 +241,7 @@ class _File:
             name = key.value if isinstance(key, yaml.ScalarNode) else None
             if name not in known:
                 shown = _text_of(key)
-                raise self._error(key, where, f"unknown field {shown}; known are {', '.join(known)}")
+                raise self._error(key, where, f"unknown field {shown}; expected one of {', '.join(known)}")
             if name in fields:
                 raise self._error(key, where, f'the field "{name}" is given twice')
             fields[name] = value
@@ -272,7 +274,7 @@ class _File:
             if value or empty:
                 return str(value)
             raise self._error(node, where, "must not be empty")
-        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it if it is meant as one")
+        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it to make it a string")
 
     def _namespace(self, node: yaml.Node, where: str) -> bytes:
         for value in self._scalars(node, ("str", "binary")):
@@ -280,9 +282,9 @@ class _File:
             if not namespace:
                 raise self._error(node, where, "must not be empty")
             if len(namespace) > MOST_NAMESPACE_BYTES:
-                raise self._error(node, where, f"has {len(namespace)} bytes; {MOST_NAMESPACE_BYTES} are the most")
+                raise self._error(node, where, f"has {len(namespace)} bytes; the maximum is {MOST_NAMESPACE_BYTES}")
             return namespace
-        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it if it is meant as one")
+        raise self._error(node, where, f"must be a string, not {_text_of(node)}; quote it to make it a string")
 
     def _flag(self, node: yaml.Node, where: str) -> bool:
         for value in self._scalars(node, ("bool",)):
@@ -293,7 +295,7 @@ class _File:
         for value in self._scalars(node, ("int",)):
             if 0 <= value < 1 << 62:
                 return int(value)
-        raise self._error(node, where, f"must be a whole number, 0 or above, not {_text_of(node)}")
+        raise self._error(node, where, f"must be a non-negative integer, not {_text_of(node)}")
 
     def _size(self, node: yaml.Node, where: str) -> int:
         for text in self._scalars(node, ("str",)):

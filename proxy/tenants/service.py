@@ -98,7 +98,9 @@ class TenantService:
         try:
             file = read_namespaces_file(self._path, knows_certificates=self._knows_certificates)
         except NamespacesFileError as error:
-            self._logger.error("the namespaces file was not reloaded; the one before it stays", error=str(error))
+            self._logger.error(
+                "cannot reload the namespaces file; keeping the previous configuration", error=str(error)
+            )
             return
         self._apply(file)
         self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))

@@ -288,7 +288,7 @@ class Tenant:
         is_final = self._look is not None or self._waiting_bytes + size_bytes > MOST_WAITING_BYTES
         if usage.revision is None or not (usage.is_followed or self._look):
             if is_final:
-                text = f'what tenant "{self.name}" stores is not known at the moment'
+                text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
                 raise ApiError(Status(Code.UNAVAILABLE, text))
             raise AdmissionPending(self._join)
         limit = usage.fits(growth, self.limits.keys, self.limits.bytes)

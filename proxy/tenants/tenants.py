@@ -44,7 +44,7 @@ class Tenants:
                 self._default = tenant
         for name, tenant in before.items():
             if name not in self._by_name:
-                status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is not served any more')
+                status = Status(Code.PERMISSION_DENIED, f'tenant "{name}" is no longer served')
                 tenant.end_waiting(status)
                 tenant.end_streams(status)
 

@@ -174,7 +174,7 @@ class UsageTracker:
         try:
             response = WatchResponse.FromString(message)
         except DecodeError as error:
-            self.logger.warn("a watch reply cannot be read", error=str(error))
+            self.logger.warn("malformed watch response", error=str(error))
             self.start_again()
             return
         if response.watch_id == -1 and not response.created and not response.canceled:
@@ -186,7 +186,7 @@ class UsageTracker:
             found.on_reply(response)
         elif response.watch_id == -1:
             # A create was refused, and the reply does not say whose.
-            self.logger.warn("the usage of tenants cannot be watched", reason=response.cancel_reason)
+            self.logger.warn("cannot watch the storage usage of tenants", reason=response.cancel_reason)
             self.start_again()
         elif not response.canceled:
             self.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=response.watch_id)))
@@ -248,7 +248,9 @@ class UsageTracker:
             if code == 0:
                 token = reply.token
             elif text != errors.AUTH_NOT_ENABLED.message:
-                self.logger.warn("the reader of the namespaces file cannot log in", user=reader.user, error=text)
+                self.logger.warn(
+                    "the reader account of the namespaces file cannot authenticate", user=reader.user, error=text
+                )
             if reader == self._reader:
                 self._token = ((b"token", token.encode()),) if token else ()
             waiting, self._unauthenticated = self._unauthenticated, []
@@ -320,7 +322,7 @@ class UsageWatch:
 
     def _fail(self, text: str) -> None:
         tracking = self._tracking
-        tracking.logger.warn("what a tenant stores is not known", tenant=self._tenant.name, error=text)
+        tracking.logger.warn("cannot measure a tenant's storage usage", tenant=self._tenant.name, error=text)
         self.usage.lose()
         tracking.call_later(RETRY_S, self.read)
 
@@ -349,7 +351,7 @@ class UsageWatch:
         if self._stopped or self.usage.revision is None:
             return
         if revision < self.usage.revision:
-            self._tracking.logger.warn("the cluster has gone back to an earlier state", tenant=self._tenant.name)
+            self._tracking.logger.warn("the cluster was restored to an earlier revision", tenant=self._tenant.name)
             self.usage.forget()
             self.read()
         else:
@@ -364,7 +366,7 @@ class UsageWatch:
             else:
                 reason = response.cancel_reason
                 self._tracking.logger.warn(
-                    "the usage of a tenant cannot be watched", tenant=self._tenant.name, reason=reason
+                    "cannot watch a tenant's storage usage", tenant=self._tenant.name, reason=reason
                 )
                 self._tracking.start_again()
             return

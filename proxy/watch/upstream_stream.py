@@ -216,7 +216,7 @@ class UpstreamWatchStream:
             reply = WatchResponse.FromString(message)
         except DecodeError as error:
             self.close()
-            self._owner.on_line_lost(self, Code.INTERNAL, f"a reply that cannot be read: {error}")
+            self._owner.on_line_lost(self, Code.INTERNAL, f"malformed response: {error}")
             return
         self._owner.on_line_message(self)
         kind = kind_of(reply)
@@ -237,7 +237,7 @@ class UpstreamWatchStream:
             elif all(one.number != reply.watch_id for one in self._unanswered):
                 # the reference's own proxy does so (PX9); nothing can be told apart on such a stream
                 self.close()
-                text = f"etcdserver: watch {reply.watch_id} was created, which was not asked for: is this a member?"
+                text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
                 self._owner.on_line_lost(self, Code.UNIMPLEMENTED, text)
         elif kind is ReplyKind.REFUSED:
             refused = self._by_number.get(reply.watch_id)

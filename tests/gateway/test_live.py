@@ -34,7 +34,7 @@ from tests.gateway.backends import (
 from tests.servers import SUBJECT
 
 RESET = struct.pack("ii", 1, 0)
-PAUSED = "accepting no connections for now"
+PAUSED = "paused accepting connections"
 RESUMED = "accepting connections again"
 
 
@@ -104,7 +104,7 @@ class TestEndpoints:
             assert [hear(gateway) for _ in range(3)] == [b"", b"", b""]
             assert len(gateway.lines(DEACTIVATED)) == 2
             if SUBJECT is Kind.KVORUM:
-                assert len(gateway.lines("no endpoint is active: connections are closed")) == 1
+                assert len(gateway.lines("no active endpoint; closing client connections")) == 1
 
     def test_a_killed_server_ends_its_connections_and_the_next_go_elsewhere(self, tmp_path: Path) -> None:
         with (

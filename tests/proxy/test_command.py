@@ -152,7 +152,7 @@ def test_no_time_and_too_little_of_it(started: list[ProxyConfig], time: str, kee
 
 def test_the_profiler_is_warned_of(started: list[ProxyConfig], capfd: pytest.CaptureFixture[str]) -> None:
     config_of(started, "--enable-pprof")
-    assert '"flag has no meaning in kvorum and is ignored","flag":"--enable-pprof"' in capfd.readouterr().err
+    assert '"flag has no effect in kvorum and is ignored","flag":"--enable-pprof"' in capfd.readouterr().err
 
 
 def test_flags_may_come_before_the_command(started: list[ProxyConfig]) -> None:

@@ -62,7 +62,7 @@ def babbling(reply: bytes) -> Serving:
 
 def is_lost(error: grpc.RpcError) -> bool:
     """Whether the proxy has gone under the call; what a limited tenant stores can indeed not be known."""
-    return error.code() is grpc.StatusCode.UNAVAILABLE and "is not known at the moment" not in error.details()
+    return error.code() is grpc.StatusCode.UNAVAILABLE and "is temporarily unknown" not in error.details()
 
 
 def ask_everything(address: str) -> None:

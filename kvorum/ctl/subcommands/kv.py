@@ -184,7 +184,7 @@ def put(call: Invocation) -> None:
 
 def _typed_value() -> bytes:
     if sys.stdin.isatty():
-        sys.stderr.write("Type the value; Ctrl-D on a line of its own ends it.\n")
+        sys.stderr.write("Type the value, then press Ctrl-D on an empty line.\n")
     return sys.stdin.buffer.read()
 
 
@@ -205,7 +205,7 @@ def warn_of_range(given: ParsedFlags) -> None:
         first, end = given.arguments[:2]
         sys.stderr.write(
             f"Warning: this deletes all keys from {quoted(first)} up to {quoted(end)}, not these two."
-            " Say --range if that is meant, or stop it now.\n"
+            " Pass --range to confirm, or press Ctrl-C now.\n"
         )
         sys.stderr.flush()
         time.sleep(DELETE_PAUSE_S)

@@ -75,8 +75,8 @@ def options(call: Invocation) -> None:
     from kvorum.cli import about
 
     sys.stdout.write(
-        "All commands take these flags. Each has a variable, as KVORUMCTL_ENDPOINTS for --endpoints;"
-        " those of etcdctl (ETCDCTL_ENDPOINTS) count, too.\n\n"
+        "Global flags. Each has an environment variable, such as KVORUMCTL_ENDPOINTS for --endpoints;"
+        " etcdctl's variables (ETCDCTL_ENDPOINTS) also work.\n\n"
     )
     about.options(call)
 

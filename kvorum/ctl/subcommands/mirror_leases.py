@@ -132,7 +132,7 @@ class MirrorLeases:
             if ttl is None:
                 return  # the source's has ended meanwhile
             await self._grant(lease, ttl)
-            self._warn(f"Lease {lease:016x} had ended in the mirror: its keys are written again")
+            self._warn(f"Lease {lease:016x} expired in the mirror: rewriting its keys")
             self.ended.add(lease)
             self._on_ended()
 

@@ -44,7 +44,7 @@ def save(call: Invocation) -> None:
 def moved(call: Invocation) -> None:
     """Runs `snapshot status` and `snapshot restore`, which etcdctl had until version 3.5: scripts must not go on."""
     name = call.command.name
-    raise CommandFailed(f"snapshots are files: use `kvorumutl snapshot {name}`, with the same arguments")
+    raise CommandFailed(f"this command has moved: use `kvorumutl snapshot {name}`, with the same arguments")
 
 
 async def _save(session: Session, path: str) -> Snapshot:

@@ -125,14 +125,14 @@ def top(call: Invocation) -> int:
     """Runs `top`."""
     interval_s = call.given["interval"] / 1e9
     if interval_s <= 0 or call.given["count"] < 0:
-        raise CommandFailed("--interval must be above 0, and --count not below", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("--interval must be positive and --count must not be negative", EXIT_BAD_ARGUMENTS)
     session = Session(call)
     live = supports_escapes(sys.stdout)
     rounds = call.given["count"] or (-1 if sys.stdout.isatty() else 1)
     found = session.ask(MemberListRequest()).members
     names = [(member.name, member.clientURLs[0]) for member in found if member.clientURLs]
     if not names:
-        raise CommandFailed("no member of the cluster tells where it serves clients")
+        raise CommandFailed("no member advertises a client URL")
     members = _Members(session, names)
     try:
         with stoppable():
@@ -155,7 +155,7 @@ def _draw(session: Session, rows: Sequence[Sequence[str]], live: bool) -> None:
     width = get_terminal_size().columns if live else 1000
     text = columns(HEADINGS, rows, width, session.style.colours)
     if live:
-        head = f"{time.strftime('%H:%M:%S')}  {len(rows)} members, Ctrl-C ends\n\n"
+        head = f"{time.strftime('%H:%M:%S')}  {len(rows)} members, Ctrl-C to quit\n\n"
         text = _HOME + (head + text).replace("\n", f"{_CLEAR_LINE}\n") + _CLEAR_REST
     session.write(text)
     session.flush()

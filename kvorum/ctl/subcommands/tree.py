@@ -77,10 +77,12 @@ def tree(call: Invocation) -> None:
     """Runs `tree`."""
     given = call.given
     if len(given.arguments) > 1:
-        raise CommandFailed("tree takes one prefix, or none", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed("tree takes at most one prefix", EXIT_BAD_ARGUMENTS)
     separator = raw(given["separator"])
     if not separator or given["depth"] < 1 or given["width"] < 1:
-        raise CommandFailed("--separator must not be empty, --depth and --width be at least 1", EXIT_BAD_ARGUMENTS)
+        raise CommandFailed(
+            "--separator must not be empty, and --depth and --width must be at least 1", EXIT_BAD_ARGUMENTS
+        )
     session = Session(call)
     folder = raw(given.arguments[0]) if given.arguments else b""
     end = end_of_prefix(folder) if folder else FROM_KEY

@@ -58,7 +58,7 @@ def comparison(line: str) -> Compare:
     except ValueError as error:
         raise BadInput(f"malformed comparison: {line} ({error})") from None
     if result not in _RESULTS:
-        raise BadInput(f"malformed comparison: {line} (unknown operator {result}: there are = != < >)")
+        raise BadInput(f"malformed comparison: {line} (unknown operator {result}: expected = != < >)")
     if target in ("val", "value"):
         return Compare(result=_RESULTS[result], target=Compare.VALUE, key=key, value=value)
     if target not in _NUMBERS:
@@ -130,7 +130,7 @@ def _block(lines: Iterator[str]) -> Iterator[str]:
         if not line:
             return
         yield line
-    raise BadInput("EOF", "The input has three blocks, and each must end with an empty line, also the last.")
+    raise BadInput("EOF", "The input has three blocks, and each must end with an empty line, including the last.")
 
 
 def txn(call: Invocation) -> None:

@@ -43,7 +43,7 @@ def read_format(text: str) -> list[Part]:
             continue
         name, _, how = (found[1] or "").partition(":")
         if name not in FIELDS or how not in ("", "q"):
-            raise ValueError(f"{found[0]} is not known: there are {', '.join(f'{{{field}}}' for field in FIELDS)}")
+            raise ValueError(f"{found[0]} is not a field: use {', '.join(f'{{{field}}}' for field in FIELDS)}")
         parts.append((FIELDS[name], how == "q"))
     parts.append(text[place:].encode("utf-8", "surrogateescape"))
     return parts

@@ -51,7 +51,7 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
     """What this member says of itself; without raft and apply it can say nothing."""
     raft, apply = states.get(Process.RAFT), states.get(Process.APPLY)
     if raft is None or apply is None:
-        return "its processes do not answer"
+        return "the member's processes are not responding"
     return {
         "id": f"{member_id:x}",
         "name": name,
@@ -165,7 +165,7 @@ class ClusterView:
             elif member.clientURLs:
                 self._others.ask(member.clientURLs, known.last_at(), token, partial(self._on_report, known))
             else:
-                self._on_report(known, "it has not started yet")
+                self._on_report(known, "the member has not started yet")
         self._answered()
 
     def _on_report(self, known: LastReport, said: dict[str, Any] | str) -> None:
@@ -217,16 +217,16 @@ class ClusterView:
 def said(code: int, text: str, message: bytes) -> dict[str, Any] | str:
     """What an answer to the call `REPORT` says."""
     if code == Code.UNIMPLEMENTED:
-        return "it is of a release that does not tell"
+        return "the member's release does not report to the console"
     if code == Code.DEADLINE_EXCEEDED:
-        return "it is down, or cannot be reached from here"
+        return "the member is down or unreachable from here"
     if code:
         return text
     try:
         answer = orjson.loads(message)
     except ValueError:
         answer = None
-    return answer if isinstance(answer, dict) else "its answer cannot be read"
+    return answer if isinstance(answer, dict) else "the member's response is malformed"
 
 
 class Reporter:

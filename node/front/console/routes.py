@@ -33,7 +33,7 @@ class Console:
         try:
             since = float(request.query.get("since", ["0"])[0])
         except ValueError:
-            request.text(400, "since is no number\n")
+            request.text(400, "since must be a number\n")
             return
         token = request.header(b"authorization") or ""
 

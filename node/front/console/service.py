@@ -81,7 +81,7 @@ class ConsoleService:
         try:
             since = float(orjson.loads(message or b"0"))
         except (ValueError, TypeError):
-            sink.fail(token, Code.INVALID_ARGUMENT, "a report is asked for with the time of the last sample")
+            sink.fail(token, Code.INVALID_ARGUMENT, "a report request requires the time of the last sample")
             return
 
         def done(said: dict[str, Any] | str) -> None:

@@ -78,7 +78,7 @@ def test_columns(server):
 
 def test_who_types_is_told_what(server):
     lines = typed(server, "put", "t", lines=[b"a value\n", b"\x04"])
-    assert "Type the value; Ctrl-D on a line of its own ends it." in lines
+    assert "Type the value, then press Ctrl-D on an empty line." in lines
     assert run(OURS, server, "get t --print-value-only").out == "a value\n\n"
     lines = typed(server, "txn", lines=[b"\n", b"get t\n", b"\n", b"\n"])
     assert [line for line in lines if line.endswith(":")] == list(BLOCKS)

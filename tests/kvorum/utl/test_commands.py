@@ -47,7 +47,7 @@ def test_options(capsys: pytest.CaptureFixture[str]) -> None:
     [
         (["defrag"], 1, 'required flag(s) "data-dir" not set'),
         (["migrate"], 1, 'required flag(s) "from" not set'),
-        (["migrate", "--from", "a", "b"], 128, "migrate takes no arguments, but flags alone"),
+        (["migrate", "--from", "a", "b"], 128, "migrate takes no arguments, only flags"),
         (["hashkv"], 1, "accepts 1 arg(s), received 0\nUsage: kvorumutl hashkv"),
         (["hashkv", "a", "-w", "protobuf"], 4, "unsupported output format"),
         (["snapshot", "restore"], 128, "snapshot restore requires exactly one argument"),
@@ -86,12 +86,12 @@ def test_defrag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_defrag_of_other_directories(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(ROOT, ["defrag", "--data-dir", str(tmp_path)]) == 1
-    assert "is no data directory of kvorum" in capsys.readouterr().err
+    assert "is not a kvorum data directory" in capsys.readouterr().err
     snap = tmp_path / "member" / "snap"
     snap.mkdir(parents=True)
     (snap / "db").write_bytes(b"")
     assert run(ROOT, ["defrag", "--data-dir", str(tmp_path)]) == 1
-    assert "is a data directory of etcd: use its own tool, etcdutl" in capsys.readouterr().err
+    assert "is an etcd data directory: use etcdutl" in capsys.readouterr().err
 
 
 def test_a_disk_without_room(tmp_path: Path) -> None:

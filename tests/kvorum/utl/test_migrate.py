@@ -182,7 +182,7 @@ def test_a_torn_tail(origin: Server, member: Server) -> None:
         file.seek(at)
         file.write(bytes(512))
     said = migrate(origin.data_dir, member)
-    assert "left out a torn write at the log's end" in said
+    assert "ignored a torn write at the end of the WAL" in said
     origin.start()
     member.start()
     with Api(member.address) as api:
@@ -240,14 +240,12 @@ def test_directories_that_cannot_be_taken_over(origin: Server, member: Server, t
     assert refused(data, "--timeout", "1s") == f"{data}/member/snap/db is in use: stop etcd first, with SIGTERM"
     origin.stop()
     missing = tmp_path / "missing"
-    assert refused(missing) == f"{missing} is no data directory of etcd: it has no file member/snap/db"
+    assert refused(missing) == f"{missing} is not an etcd data directory: it has no file member/snap/db"
     assert refused(data / "member").endswith("it has no file member/snap/db")
     shutil.move(data / "member" / "wal", tmp_path / "wal")
-    assert refused(data).startswith(f"there is no log in {data}/member/wal, and the last writes may stand there alone")
+    assert refused(data).startswith(f"there is no WAL in {data}/member/wal, and the database may lack recent writes")
     migrate(data, member, "--from-wal-dir", tmp_path / "wal")
-    assert refused(member.data_dir) == (
-        f"{member.data_dir} is a data directory of kvorum: a member starts on it as it is"
-    )
+    assert refused(member.data_dir) == (f"{member.data_dir} is already a kvorum data directory and needs no migration")
     without = tool(KVORUM, "migrate", "--from", data, "--data-dir", tmp_path / "without", "--without-log")
     assert without.returncode == 0, without.stderr
 
@@ -259,12 +257,12 @@ def test_what_is_missing_is_named(origin: Server, tmp_path: Path) -> None:
     for records, reason in (
         (
             [entry(1000)],
-            "and the log begins after that with entry 1000: what lies between is missing; take over another",
+            "but the WAL starts at entry 1000: the entries between are missing; migrate another",
         ),
-        ([entry(1), state(50)], ", but 50 were committed: take over another member"),
+        ([entry(1), state(50)], ", but 50 were committed: migrate another member"),
         (
             [snapshot(80), state(80)],
-            f"entry 80, and its database {data}/member/snap/{80:016x}.snap.db is missing: take",
+            f"entry 80, and its database {data}/member/snap/{80:016x}.snap.db is missing: migrate",
         ),
         (
             [*(entry(index) for index in range(1, 20)), entry(20, b"\x0a\x01x")],
@@ -278,7 +276,7 @@ def test_what_is_missing_is_named(origin: Server, tmp_path: Path) -> None:
     joins = [entry(index, LogChange(member_id=index).SerializeToString(), type_=1) for index in range(1, 20)]
     LogFiles(wal).segment(*joins)
     done = tool(KVORUM, "migrate", "--from", data, "--from-wal-dir", wal, "--data-dir", tmp_path / "made")
-    assert "others may hold later writes: take over the one whose log goes furthest" in done.stderr
+    assert "other members may hold later writes: migrate the one with the highest log index" in done.stderr
     assert '"last-term":1,"last-index":19}' in done.stderr
 
 

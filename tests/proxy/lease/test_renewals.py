@@ -265,7 +265,7 @@ def test_an_error_for_all_ends_all_waits_and_what_is_owed_stays() -> None:
 
 def test_an_answer_out_of_turn_is_refused() -> None:
     core = Renewals()
-    with pytest.raises(ValueError, match="which was not next"):
+    with pytest.raises(ValueError, match="out-of-order response"):
         core.answered(reply())
     core.ask(A, 0, 1, 0.0)
     core.ask(A, 1, 2, 0.0)

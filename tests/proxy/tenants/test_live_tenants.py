@@ -277,7 +277,7 @@ def test_a_reload_ends_the_watches_of_those_that_it_moves_and_no_other(
             )
             os.kill(tenants_proxy.pid, signal.SIGHUP)
             assert of_beta.ended() == Status(Code.UNAVAILABLE, 'the namespace of tenant "beta" has changed')
-            assert of_slow.ended() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is not served any more')
+            assert of_slow.ended() == Status(Code.PERMISSION_DENIED, 'tenant "slow" is no longer served')
             tenant("alpha")(PutRequest(key=b"w"))
             of_alpha.wait(lambda replies: [reply for reply in replies if reply.events])
         finally:
@@ -312,7 +312,7 @@ def test_a_reload_drops_no_connection(tenant: Connect, tenants_proxy: Server, fi
     try:
         file.write_text(FILE + "  - {name: gamma}")
         os.kill(tenants_proxy.pid, signal.SIGHUP)
-        wait_for(lambda: "the namespaces file was not reloaded" in tenants_proxy.log_path.read_text())
+        wait_for(lambda: "cannot reload the namespaces file" in tenants_proxy.log_path.read_text())
         assert "is missing" in tenants_proxy.log_path.read_text()
         assert everything(alpha) == [b"r"]
         assert small.status(PutRequest(key=b"a")).code == Code.OK
@@ -339,7 +339,7 @@ def test_a_worker_starts_again_while_the_file_is_broken(kvorum_server: Server, t
         path.write_text("tenants: [{name: alpha, ")
         os.kill(proxy.pid, signal.SIGHUP)
         log = proxy.log_path
-        wait_for(lambda: log.read_text().count("the namespaces file was not reloaded") == 2)
+        wait_for(lambda: log.read_text().count("cannot reload the namespaces file") == 2)
         died = processes.children(proxy.pid)[0]
         processes.send(died, signal.SIGKILL)
         wait_for(lambda: died not in (now := processes.children(proxy.pid)) and len(now) == 2)

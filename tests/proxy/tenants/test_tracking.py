@@ -210,7 +210,7 @@ def test_while_the_stream_is_lost_a_look_that_fails_admits_nothing() -> None:
     followed.stream.end(14, "lost")
     outcome = followed.put_later(b"k")
     followed.upstream.refuse(RANGE, 14, "away")
-    assert outcome == [Status(Code.UNAVAILABLE, 'what tenant "a" stores is not known at the moment')]
+    assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
 
 
 def test_of_fragments_the_last_moves_the_revision() -> None:
@@ -304,7 +304,7 @@ def test_before_the_namespace_was_read_writes_wait_and_end_as_unavailable() -> N
     followed = Followed()
     outcome = followed.put_later(b"k")
     followed.clock.advance(LOOK_S)
-    assert outcome == [Status(Code.UNAVAILABLE, 'what tenant "a" stores is not known at the moment')]
+    assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
     with pytest.raises(ApiError):  # what needs no figure does not wait
         followed.tenant.enter("/etcdserverpb.KV/Compact", b"")
     followed.tenant.enter("/etcdserverpb.KV/DeleteRange", b"")

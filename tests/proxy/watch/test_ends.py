@@ -314,7 +314,7 @@ def test_PX9_an_upstream_that_gives_watches_other_ids_is_told_from_a_member(worl
     assert end.handler is not None
     end.handler.on_message(WatchResponse(watch_id=0, created=True).SerializeToString())
     assert client.status is not None and client.status[0] == Code.UNIMPLEMENTED
-    assert "is this a member?" in client.status[1]
+    assert "is this endpoint a member?" in client.status[1]
 
 
 @pytest.mark.parametrize("error", [errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY])

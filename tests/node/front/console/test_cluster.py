@@ -10,7 +10,7 @@ from kvorum.pb.rpc_pb2 import Member
 from tests.fakes import Clock
 
 RAFT = {"leader": 0xA1, "term": 3, "committed": 12, "is_learner": False, "metrics": {}}
-BEGINS = "it has not started yet"
+BEGINS = "the member has not started yet"
 APPLY = {
     "applied": 11,
     "revision": 9,
@@ -153,18 +153,18 @@ def test_a_member_that_left_is_forgotten(world):
 
 
 def test_a_member_whose_processes_are_silent_says_so():
-    assert report(1, "a", {Process.RAFT: RAFT}, []) == "its processes do not answer"
+    assert report(1, "a", {Process.RAFT: RAFT}, []) == "the member's processes are not responding"
 
 
 @pytest.mark.parametrize(
     ("answer", "meaning"),
     [
         ((0, "", b'{"id": "a"}'), {"id": "a"}),
-        ((0, "", b"[]"), "its answer cannot be read"),
-        ((0, "", b"\xff"), "its answer cannot be read"),
-        ((Code.UNIMPLEMENTED, "unknown service", b""), "it is of a release that does not tell"),
+        ((0, "", b"[]"), "the member's response is malformed"),
+        ((0, "", b"\xff"), "the member's response is malformed"),
+        ((Code.UNIMPLEMENTED, "unknown service", b""), "the member's release does not report to the console"),
         ((Code.UNAVAILABLE, "refused", b""), "refused"),
-        ((Code.DEADLINE_EXCEEDED, "context deadline exceeded", b""), "it is down, or cannot be reached from here"),
+        ((Code.DEADLINE_EXCEEDED, "context deadline exceeded", b""), "the member is down or unreachable from here"),
     ],
 )
 def test_answers_of_other_members(answer, meaning):
