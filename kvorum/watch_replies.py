@@ -11,8 +11,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvorum.pb.varint import read_varint
-from kvorum.pb.varint import varint as varint
+from kvorum.pb.varint import read_varint, varint
 
 CREATED: Final = b"\x18\x01"
 CANCELED: Final = b"\x20\x01"

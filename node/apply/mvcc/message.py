@@ -9,9 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvorum.pb.mvcc_pb2 import KeyValue
-from kvorum.pb.varint import SHORT as SHORT
-from kvorum.pb.varint import VARINT as VARINT
-from kvorum.pb.varint import varint as varint
+from kvorum.pb.varint import SHORT, VARINT, varint
 
 
 def key_value(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> bytes:

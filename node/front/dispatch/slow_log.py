@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from kvorum import methods
-from kvorum.methods import STATUS as STATUS
 from kvorum.node.links.request_text import message_text, range_count, request_text, second_field
 from kvorum.node.links.requests import Op
 from kvorum.node.slow_log import SlowLog, duration_text

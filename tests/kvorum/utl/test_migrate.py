@@ -266,7 +266,7 @@ def test_what_is_missing_is_named(origin: Server, tmp_path: Path) -> None:
         ),
         (
             [*(entry(index) for index in range(1, 20)), entry(20, b"\x0a\x01x")],
-            "entry 20 of the log asks for something",
+            "WAL entry 20 contains a request",
         ),
     ):
         shutil.rmtree(wal, ignore_errors=True)

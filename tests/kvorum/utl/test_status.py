@@ -90,7 +90,7 @@ def test_files_that_are_none(file: Path, tmp_path: Path) -> None:
     for name, data, reason in (
         ("empty", b"", f"{tmp_path}/empty: the file is empty"),
         ("other", b"x" * 20_000, "invalid database"),
-        ("cut", content[:20_000], "the file has 20000 bytes of "),
+        ("cut", content[:20_000], "the file is truncated: 20000 of "),
     ):
         (tmp_path / name).write_bytes(data)
         done = tool(KVORUM, "snapshot", "status", tmp_path / name)
