@@ -10,13 +10,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
 
-from kvorum.runtime.lazy_imports import defer_unused_imports
 from kvorum.runtime.platforms import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux()
     gc.disable()  # what is loaded stays: looking for garbage in it takes 20 ms. The supervisor turns it on again.
-    defer_unused_imports()
 
 from kvorum import API_VERSION, __version__
 from kvorum.net.listeners import ListenFailed

@@ -131,7 +131,7 @@ class TlsListener:
             return
         except OSError as error:
             if error.errno in NO_ROOM:
-                self._log.warn("accepting no connections for now", reason=(error.strerror or str(error)).lower())
+                self._log.warn("paused accepting connections", reason=(error.strerror or str(error)).lower())
                 self._pause(DISK_FULL_S, self._resume)
             return  # else it was broken before it was accepted (accept(2), "Error handling")
         connection.setblocking(False)
