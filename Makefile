@@ -15,8 +15,8 @@ unexport PYTHONDONTWRITEBYTECODE
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
-# Exact versions come from constraints.txt, for what builds the package too: pip reads one variable or the other for
-# that, by its version. CONSTRAINTS= takes the newest that pyproject.toml allows.
+# constraints.txt pins all versions, including build dependencies; which variable pip reads for those depends on its
+# version. CONSTRAINTS= takes the newest that pyproject.toml allows.
 CONSTRAINTS ?= constraints.txt
 PIP := PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS) $(BIN)/python -m pip --disable-pip-version-check
 
@@ -39,7 +39,7 @@ test: lint  ## the whole test suite, with lint and types; JOBS=4 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
 
-test-fast: lint types  ## what starts no real processes and is not long, with lint and types
+test-fast: lint types  ## lint, types and the tests without real processes or long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not long' $(ARGS)
 
 lint: $(VENV)/installed-test  ## ruff: lint and format check
@@ -64,7 +64,7 @@ bench: $(VENV)/installed-test  ## kvorum against etcd, the production load first
 soak: $(VENV)/installed-test  ## the production load for 30 minutes (needs Go): memory, disk use and p99 must stay flat
 	$(BIN)/python -m loadtest.standalone.soak $(ARGS)
 
-loadtest: $(VENV)/installed-test  ## locust against servers of its own: SCENARIO=mixed_kv USERS=20 DURATION=10s TARGET=member
+loadtest: $(VENV)/installed-test  ## a locust scenario against a temporary cluster: SCENARIO=mixed_kv USERS=20 DURATION=10s TARGET=member
 	$(BIN)/python -m loadtest.run_scenario $(or $(SCENARIO),mixed_kv) --users $(or $(USERS),20) \
 	  --duration $(or $(DURATION),10s) --target $(or $(TARGET),member) --members $(or $(MEMBERS),1) \
 	  --tenants $(or $(TENANTS),4) $(ARGS)
@@ -99,5 +99,5 @@ test-lowest:  ## the suite with the lowest versions that pyproject.toml allows, 
 	$(PYTHON) -m ops.lowest_versions > .lowest.txt
 	$(MAKE) test VENV=.venv-lowest CONSTRAINTS=.lowest.txt
 
-clean:  ## the environment and all caches
+clean:  ## remove the environment and all caches
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache *.egg-info
