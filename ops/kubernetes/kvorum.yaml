@@ -1,12 +1,12 @@
-# Three members in the namespace `kvorum`, for clients as https://kvorum.kvorum.svc:2379, with certificates of cert-manager.
+# Three members in the namespace `kvorum`, served at https://kvorum.kvorum.svc:2379, with certificates from cert-manager.
 #
 #     kubectl create namespace kvorum
 #     kubectl --namespace kvorum create configmap kvorum-founds --from-literal=founds=yes
 #     kubectl --namespace kvorum apply --filename kvorum.yaml
 #     kubectl --namespace kvorum rollout status statefulset/kvorum
-#     kubectl --namespace kvorum delete configmap kvorum-founds     # the cluster is there: no pod founds another
+#     kubectl --namespace kvorum delete configmap kvorum-founds     # prevents a second bootstrap
 #
-# A pod that lost its volume takes its place again by itself. Size, image and storage are in the StatefulSet.
+# A pod that loses its volume rejoins automatically. Set the size, image and storage in the StatefulSet.
 apiVersion: v1
 kind: Service
 metadata:
@@ -17,7 +17,7 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# The members' own names, which they need before they are ready.
+# Per-member DNS names, which must resolve before the pods are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,7 +66,7 @@ metadata:
 spec:
   serviceName: kvorum-peers
   replicas: 3
-  podManagementPolicy: Parallel # none is ready before two of them run
+  podManagementPolicy: Parallel # no pod is ready until a quorum is running
   selector:
     matchLabels: {app: kvorum}
   template:
@@ -108,7 +108,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            - name: FOUNDS # while this ConfigMap is there; applying the file again does not bring it back
+            - name: FOUNDS # allows bootstrap while the ConfigMap exists; reapplying this file does not recreate it
               valueFrom: {configMapKeyRef: {name: kvorum-founds, key: founds, optional: true}}
           ports:
             - {name: client, containerPort: 2379}
@@ -121,7 +121,7 @@ spec:
             httpGet: {path: /livez, port: metrics}
             timeoutSeconds: 10
             failureThreshold: 6
-          startupProbe: # a pod may wait for others, or for a snapshot
+          startupProbe: # a pod may wait for its peers or for a snapshot
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             failureThreshold: 720
@@ -191,7 +191,7 @@ spec:
     - localhost
   issuerRef: {name: kvorum, kind: Issuer}
 ---
-# For clients: mount the secret, and show tls.crt with tls.key.
+# A client certificate: mount the Secret, and use tls.crt and tls.key.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -1,7 +1,7 @@
-# A snapshot of the cluster of kvorum.yaml, checked, every hour; the newest 48 are kept. Copy them to another place.
+# Saves and verifies an hourly snapshot of the cluster in kvorum.yaml, and retains the newest 48. Copy them off-cluster.
 #
 #     kubectl --namespace kvorum apply --filename snapshots.yaml
-#     kubectl --namespace kvorum create job --from=cronjob/kvorum-snapshot now     # one at once
+#     kubectl --namespace kvorum create job --from=cronjob/kvorum-snapshot now     # run it immediately
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,4 +1,4 @@
-# Alerts for the jobs of prometheus.yml. A critical one means that clients are refused.
+# Alerts for the jobs of prometheus.yml. A critical alert means that client requests are failing.
 groups:
   - name: kvorum
     rules:
@@ -7,16 +7,16 @@ groups:
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: {{ $labels.job }} {{ $labels.instance }} does not answer'
-          description: Look at its log, and start it again. A member whose data is lost has to be replaced.
+          summary: '{{ $labels.cluster }}: {{ $labels.job }} {{ $labels.instance }} is not responding'
+          description: Check its log and restart it. Replace a member that has lost its data.
 
       - alert: KvorumNoMajority
         expr: 2 * sum by (cluster) (up{job="etcd"}) <= count by (cluster) (up{job="etcd"})
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}: no majority of the members answers'
-          description: Nothing can be written until more than half of the members run and reach each other.
+          summary: '{{ $labels.cluster }}: too few members are up for a quorum'
+          description: Writes fail until more than half of the members are running and connected.
 
       - alert: KvorumNoLeader
         expr: etcd_server_has_leader{job="etcd"} == 0
@@ -24,14 +24,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} has no leader'
-          description: It is cut off from the majority of the members. Its log names those it cannot connect to.
+          description: The member cannot reach a quorum. Its log names the unreachable peers.
 
       - alert: KvorumLeaderChanges
         expr: max by (cluster) (increase(etcd_server_leader_changes_seen_total{job="etcd"}[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: {{ $value | printf "%.0f" }} changes of the leader in 15 minutes'
-          description: Machines, disks or network are too busy for the election timeout, or members fail repeatedly.
+          summary: '{{ $labels.cluster }}: {{ $value | printf "%.0f" }} leader changes in 15 minutes'
+          description: CPU, disk or network latency is too high for the election timeout, or members keep failing.
 
       - alert: KvorumAlarm
         expr: max by (cluster, alarm_type, server_id) (etcd_debugging_server_alarms{job="etcd"}) > 0
@@ -39,8 +39,8 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}: alarm {{ $labels.alarm_type }} of member {{ $labels.server_id }}'
           description: >-
-            With NOSPACE nothing that takes space can be written: compact, defragment, then `etcdctl alarm disarm`.
-            With CORRUPT the member's data is not the cluster's: replace it.
+            NOSPACE blocks writes that use space: compact, defragment, then run `etcdctl alarm disarm`.
+            CORRUPT means that the member's data has diverged: replace the member, then disarm the alarm.
 
       - alert: KvorumStoreFailing
         expr: kvorum_store_failing{job="etcd"} == 1
@@ -57,7 +57,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota'
-          description: Delete and compact, or raise --quota-backend-bytes. At the quota writes are refused.
+          description: Delete keys and compact, or raise --quota-backend-bytes. Writes are rejected at the quota.
 
       - alert: KvorumSpaceEndsSoon
         expr: >-
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} will reach its quota within a day'
-          description: See what writes that much, and whether history is compacted (--auto-compaction-retention).
+          description: Find the source of the writes, and check that history is compacted (--auto-compaction-retention).
 
       - alert: KvorumSlowDisk
         expr: >-
@@ -76,8 +76,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: syncs of {{ $labels.instance }} take {{ $value | humanizeDuration }}'
-          description: Each write waits for it. Give the log a faster disk, or one of its own (--wal-dir).
+          summary: '{{ $labels.cluster }}: p99 WAL fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}'
+          description: Every write waits for the fsync. Put the WAL on a faster or dedicated disk (--wal-dir).
 
       - alert: KvorumSlowNetwork
         expr: >-
@@ -86,8 +86,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: {{ $labels.instance }} to {{ $labels.To }} and back takes {{ $value | humanizeDuration }}'
-          description: If the members are that far apart, raise --heartbeat-interval and --election-timeout.
+          summary: '{{ $labels.cluster }}: p99 round-trip time from {{ $labels.instance }} to {{ $labels.To }} is {{ $value | humanizeDuration }}'
+          description: If this latency is expected, raise --heartbeat-interval and --election-timeout.
 
       - alert: KvorumCallsFail
         expr: >-
@@ -98,7 +98,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} fail at {{ $labels.instance }}'
+          summary: '{{ $labels.cluster }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests fail on {{ $labels.instance }}'
           description: The dashboard shows the status codes, and the member's log the reason.
 
       - alert: KvorumProcessSilent
@@ -106,24 +106,24 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: process {{ $labels.process }} of {{ $labels.instance }} does not answer'
-          description: It is too busy, or hangs. A member whose /livez fails should be started again.
+          summary: '{{ $labels.cluster }}: process {{ $labels.process }} of {{ $labels.instance }} is not responding'
+          description: The process is overloaded or hung. Restart the member if /livez fails.
 
       - alert: KvorumDescriptors
         expr: process_open_fds{job=~"etcd|kvorum-proxy"} / process_max_fds{job=~"etcd|kvorum-proxy"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.cluster }}: {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its descriptors'
-          description: Each connection of a client takes one. Raise the hard limit (LimitNOFILE= of the unit).
+          summary: '{{ $labels.cluster }}: {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors'
+          description: Each client connection uses one. Raise the hard limit (LimitNOFILE= in the unit).
 
       - alert: KvorumProxyCutOff
         expr: kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.cluster }}: proxy {{ $labels.instance }} reaches no member'
-          description: Its log names the endpoints that it has tried, with the reason.
+          summary: '{{ $labels.cluster }}: proxy {{ $labels.instance }} cannot reach any member'
+          description: The proxy logs each failed endpoint with the reason.
 
       - alert: KvorumTenantLimited
         expr: sum by (cluster, tenant, limit) (rate(kvorum_grpc_proxy_tenant_refused_total{job="kvorum-proxy"}[5m])) > 1

@@ -1,10 +1,10 @@
-# What Prometheus asks of a cluster, its proxies and its gateways. Put your addresses in, and a name for the cluster:
-# it is in every alert, and the dashboard asks for it.
+# Scrape jobs for a cluster, its proxies and its gateways. Fill in your addresses and the `cluster` label, which the
+# alerts and the dashboard use.
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # Dashboards and alerts made for etcd look for jobs that have "etcd" in their name. With TLS add `scheme: https` and
-  # `tls_config`, or give members a `--listen-metrics-urls` without it.
+  # etcd's dashboards and alerts select jobs with "etcd" in their name. With TLS add `scheme: https` and
+  # `tls_config`, or give members a plain HTTP `--listen-metrics-urls`.
   - job_name: etcd
     static_configs:
       - targets: ["10.0.0.10:2379", "10.0.0.11:2379", "10.0.0.12:2379"]
@@ -16,8 +16,7 @@ scrape_configs:
       - targets: ["10.0.0.20:23790"]
         labels: {cluster: main}
 
-  # A gateway has no figures of its own: it passes the question on to a member. Only whether an answer comes, and how
-  # soon, is kept.
+  # A gateway has no metrics: it forwards the scrape to a member. Only `up` and the scrape's own metrics are retained.
   - job_name: kvorum-gateway
     static_configs:
       - targets: ["10.0.0.30:23790"]

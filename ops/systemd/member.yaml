@@ -1,5 +1,4 @@
-# Settings of the member, for /etc/kvorum: etcd's, by the names of its flags. This one is a cluster by itself, for
-# clients of this machine alone.
+# Configuration of a single member on localhost, for /etc/kvorum. The keys are etcd's flag names.
 name: infra0
 data-dir: /var/lib/kvorum
 listen-client-urls: http://localhost:2379

@@ -38,7 +38,7 @@ CASES = (
         {'up{job="kvorum-gateway",cluster="c",instance="a"}': "1 0x9", 'up{job="other",instance="b"}': "0x9"},
         *(3, 4),
         {"job": "kvorum-gateway", "cluster": "c", "instance": "a"},
-        "c: kvorum-gateway a does not answer",
+        "c: kvorum-gateway a is not responding",
     ),
     Case(
         "KvorumNoMajority",  # one of three is missing at first, then two
@@ -50,7 +50,7 @@ CASES = (
         },
         *(5, 6),
         {"cluster": "c"},
-        "c: no majority of the members answers",
+        "c: too few members are up for a quorum",
     ),
     Case(
         "KvorumNoLeader",
@@ -64,7 +64,7 @@ CASES = (
         {'etcd_server_leader_changes_seen_total{job="etcd",cluster="c",instance="a"}': "1x10 2x10 3 4 5 6 7x9"},
         *(20, 26),
         {"cluster": "c"},
-        "c: 5 changes of the leader in 15 minutes",
+        "c: 5 leader changes in 15 minutes",
     ),
     Case(
         "KvorumAlarm",
@@ -119,7 +119,7 @@ CASES = (
         },
         *(10, 11),
         {"cluster": "c", "instance": "a"},
-        "c: syncs of a take 254.1ms",
+        "c: p99 WAL fsync latency of a is 254.1ms",
     ),
     Case(
         "KvorumSlowNetwork",
@@ -132,7 +132,7 @@ CASES = (
         },
         *(10, 11),
         {"cluster": "c", "instance": "a", "To": "8e9e"},
-        "c: a to 8e9e and back takes 199ms",
+        "c: p99 round-trip time from a to 8e9e is 199ms",
     ),
     Case(
         "KvorumCallsFail",  # a client's mistakes do not count
@@ -143,14 +143,14 @@ CASES = (
         },
         *(14, 20),
         {"cluster": "c", "instance": "a", "grpc_service": "etcdserverpb.KV", "grpc_method": "Put"},
-        "c: 10% of Put fail at a",
+        "c: 10% of Put requests fail on a",
     ),
     Case(
         "KvorumProcessSilent",
         {'kvorum_process_up{job="etcd",cluster="c",instance="a",process="watch"}': "1 0x9"},
         *(5, 6),
         {"job": "etcd", "cluster": "c", "instance": "a", "process": "watch"},
-        "c: process watch of a does not answer",
+        "c: process watch of a is not responding",
     ),
     Case(
         "KvorumDescriptors",
@@ -160,14 +160,14 @@ CASES = (
         },
         *(4, 5),
         {"job": "etcd", "cluster": "c", "instance": "a"},
-        "c: a uses 85% of its descriptors",
+        "c: a uses 85% of its file descriptors",
     ),
     Case(
         "KvorumProxyCutOff",
         {'kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy",cluster="c",instance="a"}': "2 1 0x9"},
         *(2, 3),
         {"job": "kvorum-proxy", "cluster": "c", "instance": "a"},
-        "c: proxy a reaches no member",
+        "c: proxy a cannot reach any member",
     ),
     Case(
         "KvorumTenantLimited",
