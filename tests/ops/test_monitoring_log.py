@@ -1,4 +1,4 @@
-"""The manual has each error that a log may hold: who sees one must find what to do about it."""
+"""The troubleshooting page explains every message that is logged as an error."""
 
 import ast
 from pathlib import Path
@@ -7,14 +7,14 @@ ROOT = Path(__file__).parents[2]
 
 PARTS = ("node", "proxy", "gateway", "kvorum/wire", "kvorum/runtime/systemd.py")
 
-SAID_SHORTER = {
+ABBREVIATED = {
     "cannot open the database, trying again": "`cannot open …`",
-    "cannot open the log, trying again": "`cannot open …`",
+    "cannot open the WAL, trying again": "`cannot open …`",
     "cannot flush the database, trying again": "`cannot flush …`",
     "cannot flush the database": "`cannot flush …`",
     "cannot compact the database, trying again": "`cannot compact …`",
-    "there is no room for the log, trying again": "`there is no room for the log`",
-    "refused proposals: there is no room for the log": "`there is no room for the log`",
+    "no disk space for the WAL, trying again": "`no disk space for the WAL`",
+    "rejected proposals: no disk space for the WAL": "`no disk space for the WAL`",
 }
 """Errors that share a line of the manual."""
 
@@ -50,13 +50,13 @@ def texts(node: ast.expr) -> set[str]:
 
 
 def test_the_manual_has_each_error() -> None:
-    cures = (ROOT / "docs" / "running.md").read_text().partition("## Troubles and their cures")[2]
+    page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text()
     found = errors()
     assert len(found) > 30
-    assert NOT_IN_USE | SAID_SHORTER.keys() <= found
+    assert NOT_IN_USE | ABBREVIATED.keys() <= found
     missing = set()
     for text in found - NOT_IN_USE:
-        shown = SAID_SHORTER.get(text, "invalid format of Msg" if "invalid format of" in text else f"`{text}`")
-        if shown not in cures:
+        shown = ABBREVIATED.get(text, "invalid format of Msg" if "invalid format of" in text else f"`{text}`")
+        if shown not in page:
             missing.add(text)
     assert missing == set()
