@@ -25,7 +25,7 @@ def test_every_cited_rule_is_there() -> None:
     known = set(CODES)
     cited: set[str] = set()
     missing: list[tuple[str, str]] = []
-    for path in (*PAGE.parent.glob("*.md"), *python_files()):
+    for path in (*PAGE.parent.rglob("*.md"), *python_files()):
         codes = set(FINDER.in_text(path.read_text().replace("_", " ")))
         cited |= codes
         if not codes <= known:  # perhaps it is only a name: telling takes 20 times as long

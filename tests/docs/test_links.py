@@ -7,9 +7,9 @@ import pytest
 
 from tests.docs.citations import ROOT, python_files
 
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
+PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-FENCE = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+FENCE = re.compile(r"^ *```.*?^ *```", re.MULTILINE | re.DOTALL)
 FOLDERS = "|".join(sorted(path.name for path in ROOT.iterdir() if path.is_dir() and path.name[0] != "."))
 NAMED = re.compile(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*[\w/]")
 """A path from the repository's top; one behind another path, or behind a URL, is none."""
@@ -23,7 +23,7 @@ def anchors(page: Path) -> set[str]:
     return slugs | set(re.findall(r'<a id="([^"]*)"', text))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_and_paths(page: Path) -> None:
     text = page.read_text()
     dead = []
@@ -36,6 +36,13 @@ def test_links_and_paths(page: Path) -> None:
             dead.append(link)
     assert dead == []
     assert [path for path in NAMED.findall(text) if not (ROOT / path).exists()] == []
+
+
+def test_every_page_is_in_the_index_and_the_navigation() -> None:
+    docs = ROOT / "docs"
+    pages = {str(page.relative_to(docs)) for page in docs.rglob("*.md")}
+    assert set(re.findall(r'"(\S+\.md)"', (ROOT / "zensical.toml").read_text())) == pages
+    assert pages - set(LINK.findall((docs / "index.md").read_text())) == {"index.md"}
 
 
 def test_pages_that_comments_name() -> None:

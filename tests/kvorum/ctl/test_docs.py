@@ -19,7 +19,7 @@ from tests.servers import SUBJECT, start_kvorum
 
 TOP = Path(__file__).parents[3]
 PAGE = TOP / "docs" / "tools.md"
-PAGES = (TOP / "README.md", *sorted((TOP / "docs").glob("*.md")))
+PAGES = (TOP / "README.md", *sorted((TOP / "docs").rglob("*.md")))
 
 KEYS = ("cfg/mode", "cfg/limits/cpu", "cfg/limits/disk", "cfg/limits/memory", *(f"jobs/{n:04}" for n in range(1, 1201)))
 """What is there in the examples."""
@@ -67,7 +67,7 @@ def test_the_variables(tmp_path):
 
 def command_lines(page):
     """What the page has us type: lines of its examples, and commands within the text."""
-    text = page.read_text().replace("\\\n", " ")
+    text = re.sub(r"(?m)^ +", "", page.read_text()).replace("\\\n", " ")
     blocks = re.findall(r"^```\w*\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     found = [
         line
