@@ -1,0 +1,1 @@
+"""Generates the flag, metric and Python API references in docs/reference: python -m ops.reference"""

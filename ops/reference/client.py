@@ -1,0 +1,207 @@
+"""The Python API reference, from the signatures and docstrings of `kvorum.__all__` and `kvorum.embed.__all__`.
+
+It reads the source, because run-time annotations and inherited standard library members differ between Python versions,
+and attribute docstrings do not exist at run time.
+"""
+
+import ast
+import inspect
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import fields, is_dataclass
+from functools import cache
+from itertools import zip_longest
+from typing import Final, NamedTuple
+
+import kvorum.embed
+from ops.reference.markdown import code, paragraphs, prose
+
+_WIDTH: Final = 88
+_PROTOCOLS: Final = {
+    "__enter__": "with",
+    "__aenter__": "async with",
+    "__await__": "await",
+    "__iter__": "for",
+    "__aiter__": "async for",
+    "__len__": "len()",
+    "__contains__": "in",
+    "__getitem__": "x[key]",
+    "__bool__": "bool()",
+}
+_ALIASES: Final = {
+    "Text": "kvorum.client.values",
+    "Timeout": "kvorum.client.interfaces",
+    "LeaseId": "kvorum.client.requests",
+    "Sort": "kvorum.client.requests",
+    "Access": "kvorum.client.calls.auth",
+    "Level": "kvorum.client.recipes.stm",
+}
+"""Type aliases that public signatures use, with their modules."""
+
+
+class Definition(NamedTuple):
+    """A function, or an attribute or property."""
+
+    signature: str
+    doc: str
+    is_function: bool = False
+
+
+def blocks() -> Iterator[str]:
+    """The page's Markdown blocks."""
+    yield "# Python API reference"
+    yield "For examples, see the [Python client](../client.md) and [testing](../testing.md)."
+    exported = {
+        f"{module.__name__}.{name}": getattr(module, name)
+        for module in (kvorum, kvorum.embed)
+        for name in module.__all__
+    }
+    sections: dict[str, list[str]] = {
+        title: []
+        for title in ("Blocking API", "asyncio API", "Operations and values", "Exceptions", "Embedded servers")
+    }
+    for path in sorted(exported, key=lambda path: (not path.endswith("Client"), path.lower())):
+        sections[_section(path, exported[path])].append(path)
+    for title, paths in sections.items():
+        yield f"## {title}"
+        for path in paths:
+            yield f"### {path}"
+            yield from _export(path, exported[path])
+    yield "## Type aliases"
+    yield "These names appear in signatures but are not exported. The alias `Timeout` is unrelated to the exception."
+    yield "\n".join(_item(_definitions(_source(module), module)[name]) for name, module in _ALIASES.items())
+
+
+def _section(path: str, value: object) -> str:
+    if path.startswith("kvorum.embed."):
+        return "Embedded servers"
+    if path.startswith("kvorum.Async"):
+        return "asyncio API"
+    if isinstance(value, type) and issubclass(value, Exception):
+        return "Exceptions"
+    return "Blocking API" if ".blocking." in getattr(value, "__module__", "") else "Operations and values"
+
+
+def _export(path: str, value: object) -> Iterator[str]:
+    if isinstance(value, type):
+        yield from _class(value)
+    else:
+        package, _, name = path.rpartition(".")
+        module = getattr(value, "__module__", package)
+        definition = _definitions(_source(module), module)[name]
+        yield from _described(definition) if definition.is_function else [_item(definition)]
+
+
+def _class(cls: type) -> Iterator[str]:
+    """A class with its inherited members. An exception only names its bases, whose members it would repeat."""
+    is_exception = issubclass(cls, Exception)
+    members: dict[str, Definition] = {}
+    for base in (cls,) if is_exception else reversed(cls.__mro__):
+        if base.__module__.startswith("kvorum."):
+            for name, member in _definitions(_class_source(base).body, base.__module__).items():
+                members[name] = member._replace(doc=member.doc or members.get(name, member).doc)
+    yield paragraphs(ast.get_docstring(_class_source(cls)) or "")
+    bases = [base.__name__ for base in cls.__bases__ if is_exception or not base.__module__.startswith("kvorum.")]
+    if bases := [name for name in bases if name not in ("object", "Generic")]:
+        yield f"Subclass of {', '.join(map(code, bases))}."
+    if protocols := [code(syntax) for name, syntax in _PROTOCOLS.items() if name in members]:
+        yield f"Supports {', '.join(protocols)}."
+    # A class that takes the client's internals is created by a client method, never by the user.
+    if (init := members.get("__init__")) and not re.search(r"\b(core|runner|inner):", init.signature):
+        signature = init.signature.replace("def __init__", cls.__name__).removesuffix(" -> None")
+        yield from _described(init._replace(signature=signature))
+    if is_dataclass(cls):
+        arguments = (f"{field.name}=..." if field.kw_only else field.name for field in fields(cls))
+        yield f"`{cls.__name__}({', '.join(arguments)})` takes these fields:"
+    public = {name: member for name, member in members.items() if not name.startswith("_")}
+    yield "\n".join(_item(member) for member in public.values() if not member.is_function)
+    for name, member in sorted(public.items()):
+        if member.is_function:
+            yield f"#### {cls.__name__}.{name}"
+            yield from _described(member)
+
+
+def _described(definition: Definition) -> tuple[str, str]:
+    return f"```python\n{definition.signature}\n```", paragraphs(definition.doc)
+
+
+def _item(definition: Definition) -> str:
+    return f"- `{definition.signature}`" + (f": {prose(definition.doc)}" if definition.doc else "")
+
+
+@cache
+def _source(module: str) -> list[ast.stmt]:
+    return ast.parse(inspect.getsource(sys.modules[module])).body
+
+
+def _class_source(cls: type) -> ast.ClassDef:
+    return next(
+        node for node in _source(cls.__module__) if isinstance(node, ast.ClassDef) and node.name == cls.__name__
+    )
+
+
+def _definitions(body: Sequence[ast.stmt], module: str) -> dict[str, Definition]:
+    """The definitions in a module or class body, including the attributes that `__init__` sets."""
+    found = dict(_assignments(body, module, ""))
+    for node in body:
+        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        doc = ast.get_docstring(node) or ""
+        if node.returns and any(ast.unparse(decorator).endswith("property") for decorator in node.decorator_list):
+            found[node.name] = Definition(f"{node.name}: {ast.unparse(node.returns)}", doc)
+        else:
+            found.setdefault(node.name, Definition(_signature(node, module), doc, is_function=True))
+        if node.name == "__init__":
+            for name, attribute in _assignments(node.body, module, "self."):
+                found.setdefault(name, attribute)
+    return found
+
+
+def _assignments(body: Sequence[ast.stmt], module: str, prefix: str) -> Iterator[tuple[str, Definition]]:
+    for node, following in zip_longest(body, body[1:]):
+        if not isinstance(node, ast.Assign | ast.AnnAssign):
+            continue
+        suffix = f": {ast.unparse(node.annotation)}" if isinstance(node, ast.AnnAssign) else ""
+        if node.value and not prefix:
+            suffix += f" = {_value(node.value, module)}"
+        match following:
+            case ast.Expr(value=ast.Constant(value=str(text))):
+                doc = inspect.cleandoc(text)
+            case _:
+                doc = ""
+        target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
+        for path in map(ast.unparse, target.elts if isinstance(target, ast.Tuple) else [target]):
+            if path.startswith(prefix) and (name := path.removeprefix(prefix)).isidentifier():
+                yield name, Definition(name + suffix, doc)
+
+
+def _signature(function: ast.FunctionDef | ast.AsyncFunctionDef, module: str) -> str:
+    def parameter(argument: ast.arg, default: ast.expr | None) -> str:
+        return ast.unparse(argument) + (f" = {_value(default, module)}" if default else "")
+
+    args = function.args
+    positional = args.posonlyargs + args.args
+    defaults = [None] * (len(positional) - len(args.defaults)) + args.defaults
+    parts = list(map(parameter, positional, defaults))
+    if args.posonlyargs:
+        parts.insert(len(args.posonlyargs), "/")
+    if args.vararg or args.kwonlyargs:
+        parts.append("*" + (ast.unparse(args.vararg) if args.vararg else ""))
+    parts += map(parameter, args.kwonlyargs, args.kw_defaults)
+    if args.kwarg:
+        parts.append(f"**{ast.unparse(args.kwarg)}")
+    parts = [part for part in parts if part not in ("self", "cls")]
+    head = f"{'async ' if isinstance(function, ast.AsyncFunctionDef) else ''}def {function.name}("
+    tail = f") -> {ast.unparse(function.returns)}" if function.returns else ")"
+    text = head + ", ".join(parts) + tail
+    if len(text) > _WIDTH:
+        text = head + "".join(f"\n    {part}," for part in parts) + "\n" + tail
+    return "".join(f"@{ast.unparse(decorator)}\n" for decorator in function.decorator_list) + text
+
+
+def _value(node: ast.expr, module: str) -> str:
+    """An expression, with a named constant replaced by its value."""
+    text = ast.unparse(node)
+    value = vars(sys.modules[module]).get(text)
+    return repr(value) if isinstance(value, int | float | str) else text

@@ -1,0 +1,83 @@
+"""The flag reference, from the flag tables of the member, the proxy, the gateway and the command-line tools."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from kvorum.cli.commands import Command
+from kvorum.cli.flags import BOOL, DURATION, STRINGS, Flag
+from kvorum.ctl.commands import ROOT as CTL
+from kvorum.durations import format_duration
+from kvorum.gateway.command import FLAGS as GATEWAY_FLAGS
+from kvorum.node.flags.gates import GATES
+from kvorum.node.flags.table import GROUPS, Support
+from kvorum.proxy.command import FLAGS as PROXY_FLAGS
+from kvorum.utl.command import ROOT as UTL
+from ops.reference.markdown import code, paragraphs, prose, table
+
+_IGNORED: Final = " Ignored; accepted for compatibility with etcd."
+
+
+def blocks() -> Iterator[str]:
+    """The page's Markdown blocks."""
+    yield "# Flag reference"
+    yield from _member()
+    yield from ("## gRPC proxy", "Flags of [`kvorum grpc-proxy start`](../proxy.md).", _flags(PROXY_FLAGS))
+    yield from ("## TCP gateway", "Flags of [`kvorum gateway start`](../gateway.md).", _flags(GATEWAY_FLAGS))
+    for tool in (CTL, UTL):
+        yield f"## {tool.name}"
+        yield "These flags apply to all commands. For examples, see [command-line tools](../tools.md)."
+        yield _flags(tool.flags)
+        yield from _subcommands(tool, tool.name)
+
+
+def _member() -> Iterator[str]:
+    yield "## kvorum"
+    yield (
+        "A member's flags can also be set as environment variables (`--data-dir` is `ETCD_DATA_DIR`) or in a "
+        "[configuration file](../operations/configuration.md)."
+    )
+    for group, flags in GROUPS.items():
+        yield f"### {group}"
+        rows = [
+            (f"`--{flag.name}`", code(flag.default), _help(flag.help, ignored=flag.standing is Support.NO_MEANING))
+            for flag in flags
+        ]
+        yield table(("flag", "default", "description"), rows)
+    yield "### Feature gates"
+    yield "Set them with `--feature-gates=NAME=true,…`."
+    rows = [
+        (code(name), code(str(gate.default).lower()), _help(gate.help, ignored=gate.inherent))
+        for name, gate in GATES.items()
+    ]
+    yield table(("gate", "default", "description"), rows)
+
+
+def _help(text: str, *, ignored: bool) -> str:
+    return prose(text + _IGNORED if ignored else text)
+
+
+def _subcommands(parent: Command, prefix: str) -> Iterator[str]:
+    for command in parent.commands:
+        if command.hidden:
+            continue
+        name = f"{prefix} {command.name}"
+        yield f"### {name}"
+        yield prose(command.help)
+        if command.arguments:
+            yield f"Arguments: `{command.arguments}`"
+        yield paragraphs(command.more)
+        yield _flags(command.flags)
+        yield from _subcommands(command, name)
+
+
+def _flags(flags: Iterable[Flag]) -> str:
+    rows = [(code(flag.shown), flag.kind, code(_default(flag)), prose(flag.help)) for flag in sorted(flags)]
+    return table(("flag", "type", "default", "description"), rows)
+
+
+def _default(flag: Flag) -> str:
+    if flag.kind == DURATION:
+        return format_duration(flag.default)
+    if flag.kind == STRINGS:
+        return ",".join(flag.default)
+    return str(flag.default).lower() if flag.kind == BOOL else str(flag.default)

@@ -1,0 +1,72 @@
+"""The generated reference pages are current and complete, and the manual names only real flags and metrics."""
+
+import re
+
+import pytest
+
+import kvorum.embed
+from kvorum.ctl.commands import ROOT as CTL
+from kvorum.gateway.command import ROOT as GATEWAY
+from kvorum.node.flags.gates import GATES
+from kvorum.node.flags.table import FLAGS
+from kvorum.node.links.stats import SERIES as MEMBER_SERIES
+from kvorum.proxy.command import ROOT as PROXY
+from kvorum.proxy.metrics import SERIES as PROXY_SERIES
+from kvorum.utl.command import ROOT as UTL
+from ops.reference.__main__ import FOLDER, PAGES, render
+from ops.reference.markdown import prose
+
+OPERATIONS = "".join(page.read_text() for page in (FOLDER.parent / "operations").glob("*.md"))
+
+
+def section(page, heading):
+    """The text from a heading to the next one of the same level."""
+    return (FOLDER / page).read_text().split(f"\n{heading}\n")[1].split(f"\n{heading.split()[0]} ")[0]
+
+
+def rows(text):
+    return set(re.findall(r"^\| `(?:-\w, )?(?:--)?([\w-]+)`", text, re.MULTILINE))
+
+
+def flags(command):
+    return {flag.name for flag in command.flags}.union(*(flags(one) for one in command.commands if not one.hidden))
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_the_page_is_current(name):
+    assert (FOLDER / name).read_text().splitlines() == render(name).splitlines(), "run: python -m ops.reference"
+
+
+def test_every_flag_is_listed():
+    assert rows(section("flags.md", "## kvorum")) == {*FLAGS, *GATES}
+    for title, root in {"gRPC proxy": PROXY, "TCP gateway": GATEWAY, "kvorumctl": CTL, "kvorumutl": UTL}.items():
+        assert rows(section("flags.md", f"## {title}")) == flags(root)
+
+
+def test_every_metric_is_listed():
+    assert rows(section("metrics.md", "## Member")) == set(MEMBER_SERIES)
+    assert rows(section("metrics.md", "## gRPC proxy")) == set(PROXY_SERIES)
+
+
+@pytest.mark.parametrize("module", [kvorum, kvorum.embed], ids=lambda module: module.__name__)
+def test_every_public_name_and_member_is_listed(module):
+    """The generator reads the source, so this compares it with the classes at run time."""
+    for name in module.__all__:
+        text = section("client.md", f"### {module.__name__}.{name}")
+        value = getattr(module, name)
+        if isinstance(value, type):
+            bases = [value] if issubclass(value, Exception) else value.__mro__
+            members = {member for base in bases if base.__module__.startswith("kvorum") for member in vars(base)}
+            listed = set(re.findall(r"^(?:- `|#### \w+\.)(\w+)", text, re.MULTILINE))
+            assert {member for member in members if member[0] != "_"} <= listed, name
+
+
+def test_the_operations_pages_name_real_flags_and_metrics():
+    metrics = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:etcd|kvorum|grpc)_\w+", OPERATIONS)}
+    assert metrics and metrics <= set(MEMBER_SERIES)
+    of_other_programs = {"no-block", "nonblocking"}
+    assert set(re.findall(r"`--([\w-]+)[`= ]", OPERATIONS)) - rows(render("flags.md")) == of_other_programs
+
+
+def test_markup_is_escaped_outside_code_spans():
+    assert prose("<name> is *\n or a|b_c, `<x>`") == "&#60;name> is &#42; or a&#124;b_c, `<x>`"
