@@ -1,7 +1,7 @@
-"""Who a member is: decided at its first start, kept in `member/identity`, never decided again (behaviour S40).
+"""The member and cluster IDs, assigned at the first start and stored permanently in `member/identity` (S40).
 
-The file says too whether the member founded its cluster or joined it, and with whom: a process that dies between this
-decision and the log's first write finds here, at its next start, what that first write must be.
+The file also records whether the member bootstrapped or joined, and the initial members. After a crash before the first
+WAL write, the next start reconstructs that write from it.
 """
 
 import os
@@ -14,11 +14,11 @@ from kvorum.node.datadir import FILE_MODE, DataDirError, failure
 from kvorum.pb.varint import varint
 
 REMOVED: Final = "the member has been permanently removed from the cluster"
-"""What a removed member is told, and says at its end."""
+"""The error that a removed member receives and logs on exit."""
 
 
 class FirstMember(NamedTuple):
-    """A member as others know it before a log tells more: `peer_urls` sorted; the name may be empty."""
+    """An initial member, as known before the log is applied. `peer_urls` are sorted; the name may be empty."""
 
     id: int
     name: str
@@ -26,10 +26,10 @@ class FirstMember(NamedTuple):
 
 
 class MemberIdentity(NamedTuple):
-    """Who the member is, and what it was told of its cluster.
+    """A member's IDs and its initial view of the cluster.
 
-    `members`, itself among them, are in the order of their ids: of a founder, those that found the cluster, the same
-    at each of them; of one that joined, those that were members then.
+    `members` includes this member and is sorted by ID. It lists the bootstrap members (identical on each of them), or
+    the members at the time of joining.
     """
 
     member_id: int
@@ -39,7 +39,7 @@ class MemberIdentity(NamedTuple):
 
 
 def read_identity(data_dir: str) -> MemberIdentity | None:
-    """Who the member is; None before its first start. Raises DataDirError for a file that is damaged."""
+    """Returns None before the first start. Raises DataDirError if the file is corrupt."""
     path = _path(data_dir)
     try:
         fields = orjson.loads(path.read_bytes())
@@ -61,7 +61,7 @@ def read_identity(data_dir: str) -> MemberIdentity | None:
 
 
 def write_identity(data_dir: str, identity: MemberIdentity) -> None:
-    """Decide who the member is, once and for all: on disk when this returns. Raises DataDirError."""
+    """Writes the identity durably. Raises DataDirError."""
     path = _path(data_dir)
     temporary = path.with_name(path.name + ".tmp")
     fields = {
@@ -89,10 +89,9 @@ def write_identity(data_dir: str, identity: MemberIdentity) -> None:
 
 
 def bootstrap_bytes(identity: MemberIdentity) -> bytes:
-    """The first entry of a founder's log: an internal.Founding message, the same bytes at every founder. Empty if it
-    joined.
+    """The first log entry (internal.Founding), identical on all bootstrap members; empty for one that joined.
 
-    Written here by hand, field by field: the message library is 4 MiB that the supervisor needs for nothing else.
+    Encoded by hand to save the supervisor 4 MiB for the protobuf library.
     """
     if not identity.founder:
         return b""

@@ -1,4 +1,4 @@
-"""The first members, as `--initial-cluster` writes them."""
+"""Parses and formats the member list of `--initial-cluster`."""
 
 from collections.abc import Mapping, Sequence
 
@@ -7,7 +7,7 @@ from kvorum.urls import Url, parse_url
 
 
 def read_initial_cluster(text: str) -> dict[str, tuple[Url, ...]]:
-    """Read `NAME=URL,NAME=URL,…`; a name may come several times, and an empty part is none. Raises StartFailed."""
+    """Parses `NAME=URL,NAME=URL,…`. Names may repeat; empty items are skipped. Raises StartFailed."""
     urls: dict[str, set[Url]] = {}
     for part in filter(str.strip, text.split(",")):
         name, _, url = part.strip().partition("=")

@@ -1,8 +1,7 @@
-"""The cluster's members as the log has made them. Raft and apply execute the same changes in the same order.
+"""Replicated cluster membership. Raft and apply both execute the same changes in log order.
 
-A change is valid or not by the members at its place in the log and by nothing else, so every member decides alike. The
-limit of learners is an option of a member, and two members may have been given different ones: therefore the record
-carries the limit of the member that was asked (`MemberChange.max_learners`), and execution knows no other.
+A change's validity depends only on the membership at its log index, so all members agree. The learner limit is a flag
+that can differ between members, so each change carries the proposer's limit (`MemberChange.max_learners`).
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from kvorum.pb.rpc_pb2 import Member
 
 TABLE: Final = b"n"
 VERSION: Final = b"v"
-"""Rows: TABLE + 8 bytes of id (big-endian) -> Member, or nothing: that id was a member's once, and never may be again.
-TABLE + id + VERSION -> the API level that the member published. TABLE alone -> ClusterVersion."""
+"""Rows: TABLE + 8-byte ID (big-endian) -> Member, or empty for a removed member, whose ID is never reused. TABLE + ID +
+VERSION -> the member's published API version. TABLE alone -> ClusterVersion."""
 
 ID_END: Final = len(TABLE) + 8
 
 Row = tuple[bytes, bytes | None]
-"""Key and value; None: the row goes."""
+"""Key and value; None deletes the row."""
 
 
 class Membership:
-    """Members by id, ids of removed members, and the cluster's version.
+    """The members by ID, the IDs of removed members, and the cluster version.
 
-    Methods that change something return the rows that make it durable. A Member handed out is never changed later.
-    `changes` counts whatever was executed, so that the others can be told when it has grown.
+    Mutating methods return the rows to persist. A returned Member is never modified. `changes` counts updates, so that
+    the owner knows when to notify other processes.
     """
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]] = ()) -> None:
@@ -41,7 +40,7 @@ class Membership:
         self._removed: set[int] = set()
         self.cluster_version = ""
         self.downgrade_target = ""
-        """The version that the members are being taken down to; empty when no downgrade is under way."""
+        """The target version of the downgrade in progress, or empty."""
         self.store_format = 0
         """The store format that every member must support; 0 if unknown. The database persists it."""
         self.changes = 0
@@ -58,7 +57,7 @@ class Membership:
 
     @classmethod
     def restore(cls, state: MembershipState) -> Membership:
-        """The membership that `state` was taken of."""
+        """The inverse of `state`."""
         restored = cls()
         restored._members = {member.ID: member for member in state.members}
         restored._removed = set(state.removed)
@@ -66,7 +65,7 @@ class Membership:
         return restored
 
     def state(self) -> MembershipState:
-        """All of it, in one form whatever the history was."""
+        """The whole membership in canonical form."""
         return MembershipState(
             members=self.members(),
             removed=sorted(self._removed),
@@ -76,7 +75,7 @@ class Membership:
         )
 
     def conf_state(self) -> ConfState:
-        """Who votes and who learns, as the consensus core is started with it."""
+        """The voters and learners, for starting the Raft core."""
         members = self.members()
         return ConfState(
             voters=tuple(member.ID for member in members if not member.isLearner),
@@ -92,19 +91,19 @@ class Membership:
         return self._members.get(member_id)
 
     def is_removed(self, member_id: int) -> bool:
-        """Whether the id was a member's once, and may not be again (M17)."""
+        """Whether the ID belongs to a removed member and cannot be reused (M17)."""
         return member_id in self._removed
 
     def voters(self) -> Iterator[Member]:
-        """The members that are no learners."""
+        """The members that are not learners."""
         return (member for member in self._members.values() if not member.isLearner)
 
     def found(self, data: bytes) -> list[Row]:
-        """The log's first entry: the members the cluster was founded with."""
+        """Applies the first log entry, which lists the bootstrap members."""
         return [self._set(member) for member in Founding.FromString(data).members]
 
     def publish(self, body: bytes) -> list[Row]:
-        """A member says its name, client URLs and API level. One that is no member any more changes nothing."""
+        """Records a member's name, client URLs and API version. Ignored for a removed member."""
         request = Publish.FromString(body)
         member = self._members.get(request.member_id)
         if member is None:
@@ -120,8 +119,7 @@ class Membership:
         return rows
 
     def learn(self, state: MembershipState) -> None:
-        """What members published of themselves (names, client URLs), and the cluster's version, from one who executes
-        that too."""
+        """Copies the published attributes and the cluster version from a process that applies them."""
         self._learn_versions(state)
         for other in state.members:
             member = self._members.get(other.ID)
@@ -147,7 +145,7 @@ class Membership:
             self.changes += 1
 
     def set_cluster_version(self, body: bytes) -> list[Row]:
-        """The members agreed on the API level of the cluster."""
+        """Records the agreed cluster version."""
         self._take_version(body)
         self.changes += 1
         return [(TABLE, body)]
@@ -161,10 +159,10 @@ class Membership:
         return self.set_cluster_version(ClusterVersion(version=version, downgrade=downgrade).SerializeToString())
 
     def _follow_versions(self) -> list[Row]:
-        """The cluster speaks the lowest level of its members, patches aside, and none below one it spoke (M29).
+        """Sets the cluster version to the members' lowest MAJOR.MINOR, but never lowers it (M29).
 
-        A member that never started has no say: it must speak the cluster's level when it comes. A downgrade keeps the
-        cluster at its target, and is over when all members have come down to that (MA32).
+        A member that has never started is ignored and must match the cluster when it joins. A downgrade pins the
+        version to its target until all members run that version (MA32).
         """
         spoken = {_numbers(version) for version in self._versions.values()}
         if not spoken:
@@ -178,9 +176,9 @@ class Membership:
         return self._set_version(f"{lowest[0]}.{lowest[1]}.0")
 
     def check_downgrade(self, target: str) -> Status | None:
-        """Why the cluster cannot be taken down to `target`, MAJOR.MINOR.0, if anything (MA27, MA29).
+        """The error for a downgrade to `target` (MAJOR.MINOR.0), or None if it is valid (MA27, MA29).
 
-        While a downgrade is under way the version below is still that of the cluster as it was before.
+        During a downgrade, the valid target is still derived from the original cluster version.
         """
         if not self.cluster_version:
             return errors.CLUSTER_VERSION_UNAVAILABLE
@@ -190,16 +188,16 @@ class Membership:
         return errors.DOWNGRADE_IN_PROCESS if self.downgrade_target else None
 
     def downgrade(self, target: str) -> list[Row]:
-        """From now on members of the version `target`, which `check_downgrade` found valid, may take the places of the
-        others; "": they may not, and the cluster speaks what all members can."""
+        """Starts a downgrade to a `target` that passed `check_downgrade`. An empty target cancels it, and the cluster
+        version follows the members again."""
         if target:
             return self._set_version(target, downgrade=target)
         return [*self._set_version(self.cluster_version), *self._follow_versions()] if self.downgrade_target else []
 
     def check(self, op: int, change: MemberChange) -> Status | None:
-        """What is wrong with the change, in the order of the API's checks (M4, M16, M17, M20, M24); None: it is valid.
+        """The first error of a change in etcd's order (M4, M16, M17, M20, M24), or None if it is valid.
 
-        The last voter cannot be removed, also where the strict checks are off: nobody could change anything after it.
+        The last voter cannot be removed even without strict checks, since nothing could be committed afterwards.
         """
         member = self._members.get(change.ID)
         if change.ID in self._removed:
@@ -235,7 +233,7 @@ class Membership:
         return any(not urls.isdisjoint(other.peerURLs) for other in others)
 
     def execute(self, op: int, change: MemberChange) -> list[Row]:
-        """Carries out a change that `check` found valid."""
+        """Applies a change that passed `check`."""
         member_id = change.ID
         if op == Op.MEMBER_ADD:
             return [self._set(Member(ID=member_id, peerURLs=change.peerURLs, isLearner=change.isLearner))]
@@ -273,7 +271,7 @@ def _numbers(version: str) -> tuple[int, int]:
 
 
 def _copy(member: Member) -> Member:
-    """Members handed out stay as they are: a change makes a new one."""
+    """Copy on write: returned members are never modified."""
     copied = Member()
     copied.CopyFrom(member)
     return copied

@@ -1,4 +1,4 @@
-"""Whether two lists of peer URLs are the same places: by their texts, else by the addresses of their hosts."""
+"""Compares two lists of peer URLs, first as text and then by resolved address."""
 
 from collections.abc import Sequence
 
@@ -7,10 +7,10 @@ from kvorum.urls import Url, ip_text, quote
 
 
 def difference(ours: Sequence[Url], theirs: Sequence[Url], resolve: Resolve) -> str:
-    """Why two lists of URLs are not the same places, in the reference's words (S32, S38); empty if they are.
+    """Describes the mismatch in etcd's wording (S32, S38); empty if the lists are equivalent.
 
-    Nothing is resolved for lists of the same texts: names of members that are down may have no address. `localhost` is
-    never resolved, nor are unix sockets.
+    Identical lists are not resolved, because members that are down may have no DNS record. Neither are `localhost` and
+    Unix sockets.
     """
     if len(ours) != len(theirs):
         return f"len({quoted(ours)}) != len({quoted(theirs)})"

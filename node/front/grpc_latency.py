@@ -1,4 +1,4 @@
-"""The histograms of unary calls that --metrics=extensive adds: they cost each call a clock and an object."""
+"""The front's unary gRPC latency histograms (--metrics=extensive). Each call pays for a clock read and an object."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from kvorum.wire.interceptors import ObservedSink
 
 
 class GrpcLatency:
-    """What calls take from their request to their answer, by method; `now` is monotonic seconds."""
+    """Latency histograms by method; `now` is monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._seconds = Histograms("grpc_server_handling_seconds")
 
     def timed(self, handlers: Mapping[str, GuardedHandler]) -> dict[str, GuardedHandler]:
-        """The handlers by path, with a look at the clock around each call."""
+        """Wraps the handlers to time each call."""
         return {path: self._timed(tuple(method_labels(path)), handler) for path, handler in handlers.items()}
 
     def figures(self) -> MetricValues:
@@ -33,7 +33,7 @@ class GrpcLatency:
 
 
 def timed(handler: GuardedHandler, now: Callable[[], float], tell: Callable[[Sink, float], None]) -> GuardedHandler:
-    """`tell` gets the sink of each call that has ended, and the seconds that it took."""
+    """Wraps a handler so that `tell` receives each completed call's sink and duration in seconds."""
 
     def handle(sink: Sink, token: int, head: AnyHead, message: bytes) -> None:
         began_s = now()
@@ -46,7 +46,7 @@ def timed(handler: GuardedHandler, now: Callable[[], float], tell: Callable[[Sin
 def told_when_slow(
     slow_calls: SlowCallLog, now: Callable[[], float], handlers: Mapping[str, GuardedHandler]
 ) -> dict[str, GuardedHandler]:
-    """Handlers that do more than ask apply once: so `PendingCalls` cannot tell how long a client's call took."""
+    """Adds slow call logging to multi-step handlers, whose total duration `PendingCalls` cannot see."""
 
     def teller(path: str) -> Callable[[Sink, float], None]:
         return lambda sink, took_s: slow_calls.ended(sink, path, took_s)

@@ -1,4 +1,4 @@
-"""Who led, as far as a front was told: why a request was not answered in time, and how long nobody led."""
+"""A front's record of leader changes, used to explain request timeouts and to detect prolonged loss of the leader."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from kvorum import errors
 from kvorum.errors import Code, Status
 
 NEVER_PROPOSED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-"""P11: there was no leader all the time."""
+"""There was no leader during the whole request (P11)."""
 
 LEADERLESS_CHECKS: Final = 3
-"""WP11: so many looks in a row that find no leader end the streams that want one."""
+"""Consecutive checks without a leader after which `hasleader` streams are closed (WP11)."""
 
 
 class LeaderHistory:
-    """`now` and all moments are monotonic seconds. `leader` is 0 while none is known.
+    """Recent leadership as a front saw it. Times are monotonic seconds; `leader` is 0 if unknown.
 
-    `voters` are the cluster's voting members. `connected_since` says since when this member is connected with others,
-    by id, as raft knew it lately; None while raft was not asked.
+    `voters` are the voting members. `connected_since` holds raft's latest connection time for each peer, or None until
+    raft is queried.
     """
 
     def __init__(self, member_id: int, election_timeout_s: float) -> None:
@@ -34,7 +34,7 @@ class LeaderHistory:
         self._leaderless_checks = 0
 
     def on_leadership(self, leader: int, now: float) -> None:
-        """Raft says who leads now."""
+        """Records the leader that raft reports."""
         if leader and leader != self.leader:
             self._elected_at = now
         elif not leader and self.leader:
@@ -42,12 +42,12 @@ class LeaderHistory:
         self.leader = leader
 
     def check(self) -> bool:
-        """Called once in an election timeout: whether streams that want a leader end now (WP11)."""
+        """Returns whether to close `hasleader` streams (WP11). Call it once per election timeout."""
         self._leaderless_checks = 0 if self.leader else self._leaderless_checks + 1
         return self._leaderless_checks == LEADERLESS_CHECKS
 
     def why_late(self, sent_at: float) -> Status:
-        """What a proposal ends with that was sent then and is not answered within the request timeout (P11, P12)."""
+        """The error for a proposal sent at `sent_at` that has timed out (P11, P12)."""
         if not self.leader and self._lost_at <= sent_at:
             return NEVER_PROPOSED
         if self._elected_at - 2 * self._election_timeout_s < sent_at < self._elected_at:
@@ -57,7 +57,7 @@ class LeaderHistory:
         return errors.TIMEOUT
 
     def _is_connected(self, since: float) -> bool:
-        """Whether the leader, or where this member leads a quorum, was connected with this member all the time."""
+        """Whether this member was continuously connected to the leader or, as leader, to a quorum."""
         connected_since = self.connected_since or {}
         if self.leader != self._member_id:
             return connected_since.get(self.leader, inf) <= since

@@ -1,4 +1,4 @@
-"""What a front knows of its member, and the checks that every call passes first."""
+"""State shared by a front's services, and the admission checks for every call: metadata, leader, learner, caller."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvorum.wire.routes import CancelReason
 
 
 class AnyHead(Protocol):
-    """A call's decoded headers, from the wire or from the JSON gateway."""
+    """A call's decoded headers, from gRPC or the JSON gateway."""
 
     @property
     def metadata(self) -> Mapping[str, tuple[str | bytes, ...]]:
@@ -22,15 +22,15 @@ class AnyHead(Protocol):
 
 
 class Caller(NamedTuple):
-    """Who calls, found out once by what guards the call."""
+    """The caller's identity and options, determined once at admission."""
 
     needs_leader: bool = False
-    """The client wants no answer, and no stream, from a member without a leader (WP13)."""
+    """The client requires a member with a leader (`hasleader`, WP13)."""
     user: bytes = b""
-    """Who it is and at which revision of the users (`pack_user`), or empty. Apply judges what he may do."""
+    """The user and auth revision (`pack_user`), or empty. Apply checks permissions."""
     token: str | None = None
     common_name: str | None = None
-    """Of the client's certificate. A stream asks by these for each of its messages: see `identify`."""
+    """The client certificate's CN. Streams resolve these credentials for each message: see `identify`."""
 
 
 ANYONE: Final = Caller()
@@ -40,7 +40,7 @@ MAX_CALLERS: Final = 10_000
 
 @lru_cache(MAX_CALLERS)
 def caller_of(user: bytes, needs_leader: bool) -> Caller:
-    """The caller who is that user: to make one for each call would take 2% of a get."""
+    """A cached Caller for this user; creating one per call would cost 2% of a get."""
     return Caller(needs_leader, user)
 
 
@@ -48,32 +48,32 @@ class CachedMetadata(NamedTuple):
     """Metadata of an authenticated call. The wire has one object for all calls of a connection with equal metadata."""
 
     metadata: Mapping[str, tuple[str | bytes, ...]]
-    """Kept, so that no others get their `id`."""
+    """Referenced so that its `id` is not reused."""
     epoch: int
-    """Of the tokens, when that one was found: in another it must be looked for again."""
+    """The token provider's epoch at lookup; the entry is stale in any other."""
     caller: Caller
     label: tuple[str, str]
-    """What such calls count as, in `requests_by_version`."""
+    """The key in `requests_by_version`."""
 
 
 MAX_SEEN: Final = 1000
-"""Of 64 KiB each at most."""
+"""Size of the metadata cache; each entry has at most 64 KiB."""
 
 
 class TokenOwners(Protocol):
-    """Whose tokens are: see `kvorum.node.front.auth.tokens`."""
+    """Resolves tokens to users: see `kvorum.node.front.auth.tokens`."""
 
     epoch: int
 
     def find(self, text: str) -> bytes | None:
-        """Whose a token is, packed, if that is known."""
+        """The token's packed user, if cached."""
 
     def ask(self, text: str, done: Callable[[bytes | errors.Status], None]) -> None:
-        """Finds it out; may call `done` at once."""
+        """Resolves a token; may call `done` synchronously."""
 
 
 class NoTokenOwners:
-    """No token is good."""
+    """A TokenOwners that rejects every token."""
 
     epoch = 0
 
@@ -87,18 +87,18 @@ class NoTokenOwners:
 
 
 Handler = Callable[[Sink, int, Caller, bytes], None]
-"""(sink, token, caller, message): answers `token` at the sink once, now or later."""
+"""(sink, token, caller, message): responds to `token` exactly once, now or later."""
 
 Refused = Callable[[int, str], object]
-"""Gets the gRPC code and text of a refusal."""
+"""Receives the gRPC code and text of a rejection."""
 
 GuardedHandler = Callable[[Sink, int, AnyHead, bytes], None]
-"""What the wire and the JSON gateway call; the guard makes a Caller of the headers."""
+"""The handler that gRPC and the JSON gateway call; its guard derives a Caller from the headers."""
 
 
 @dataclass(slots=True)
 class Limits:
-    """The limits of requests, from the member's flags."""
+    """Request limits from the member's flags."""
 
     max_request_bytes: int
     max_txn_ops: int
@@ -107,10 +107,10 @@ class Limits:
 
 
 class Stoppable(Protocol):
-    """A stream that this member may end."""
+    """A stream that the server can close."""
 
     def stop(self, status: errors.Status) -> None:
-        """Ends the stream with `status`."""
+        """Closes the stream with `status`."""
 
 
 WATCH: Final = "watch"
@@ -122,7 +122,7 @@ SEND: Final = "send"
 
 @dataclass(slots=True)
 class Member:
-    """Shared by all services of a front. `leader` is 0 while the member knows none."""
+    """The member state shared by all services of a front. `leader` is 0 if unknown."""
 
     member_id: int
     cluster_id: int
@@ -135,14 +135,14 @@ class Member:
     cluster_version: str = ""
     is_learner: bool = False
     members: frozenset[int] = frozenset()
-    """The ids of all members, as far as this one has executed the log."""
+    """The IDs of all members, as of the applied index."""
     tokens: TokenOwners = field(default_factory=NoTokenOwners)
     knows_certificates: bool = False
-    """Whether a certificate's common name is its user (A55)."""
+    """Whether a client certificate's CN authenticates a user (A55)."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
-    """Open streams that a stopping member ends at once (watches are kept by their own service)."""
+    """Open streams to close at shutdown. The Watch service tracks its own."""
     leader_streams: dict[Stoppable, None] = field(default_factory=dict)
-    """Open streams whose clients asked for a leader with `hasleader` (likewise)."""
+    """Open `hasleader` streams, again without watches."""
     requests_by_version: dict[tuple[str, str], int] = field(default_factory=dict)
     """Counts for etcd_server_client_requests_total: (client API version, kind of call) -> calls."""
     seen: dict[tuple[int, str | None], CachedMetadata] = field(default_factory=dict)
@@ -150,10 +150,10 @@ class Member:
     stream_failures: dict[tuple[str, str], int] = field(
         default_factory=lambda: {(api, way): 0 for api in (WATCH, KEEP_ALIVE) for way in (RECEIVE, SEND)}
     )
-    """Counts for etcd_network_server_stream_failures_total: (service, way) -> streams."""
+    """Counts for etcd_network_server_stream_failures_total: (service, direction) -> streams."""
 
     def count_stream_end(self, api: str, reason: CancelReason | None) -> None:
-        """A stream of `api` ended before its handler ended it: the client's leaving is no failure."""
+        """Counts a stream that closed before its handler closed it. A client leaving is not a failure."""
         if reason is CancelReason.FAULT:
             self.stream_failures[api, RECEIVE] += 1
         elif reason is CancelReason.OVERFLOW:
@@ -161,16 +161,16 @@ class Member:
 
 
 LOGGED_OVERHEAD_BYTES: Final = 18
-"""What the reference's internal request adds to a request's own bytes: its limit holds for the sum (P3)."""
+"""The overhead of etcd's internal request, which counts toward the size limit (P3)."""
 
 
 def too_large(limits: Limits, body: bytes) -> bool:
-    """Whether a request to be logged is over the request limit."""
+    """Whether a proposal exceeds the request size limit."""
     return len(body) + LOGGED_OVERHEAD_BYTES > limits.max_request_bytes
 
 
 def admit(member: Member, head: AnyHead, kind: str) -> Caller | errors.Status:
-    """The checks of metadata that come before most others (P1): who calls, or what the call is refused with."""
+    """The metadata checks that precede most others (P1). Returns the caller or an error."""
     metadata = head.metadata
     caller = ANYONE
     version = "unknown"
@@ -180,7 +180,7 @@ def admit(member: Member, head: AnyHead, kind: str) -> Caller | errors.Status:
             first = given[0]
             try:
                 version = first.decode() if isinstance(first, bytes) else first.encode().decode()
-            except UnicodeError:  # bytes that are no UTF-8 come as surrogates
+            except UnicodeError:  # invalid UTF-8 arrives as surrogates
                 return errors.INVALID_CLIENT_API_VERSION
         wanted = metadata.get("hasleader")
         if wanted is not None and wanted[0] == "true":
@@ -197,13 +197,13 @@ def admit(member: Member, head: AnyHead, kind: str) -> Caller | errors.Status:
 _WITH_LEADER: Final = Caller(needs_leader=True)
 
 MAX_CLIENT_VERSIONS: Final = 100
-"""Clients choose the label, so the number of them needs a bound."""
+"""Clients control this label, so its cardinality needs a limit."""
 
 
 def guarded(
     member: Member, handler: Handler, learner_serves: Callable[[bytes], bool] = lambda _message: False
 ) -> GuardedHandler:
-    """A unary handler behind the checks of metadata; `learner_serves` tells which requests a learner answers (M25)."""
+    """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
 
     def handle(sink: Sink, token: int, head: AnyHead, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
@@ -246,7 +246,7 @@ def guarded(
 
 
 def _remember(member: Member, head: AnyHead, sink: Sink, caller: Caller) -> None:
-    """So that the next call with the same metadata need not be looked at."""
+    """Caches the caller, so that later calls with the same metadata skip the checks."""
     version = head.metadata.get("client-api-version", ("unknown",))[0]
     if isinstance(version, str):
         label = (version, "unary")
@@ -259,7 +259,7 @@ def _remember(member: Member, head: AnyHead, sink: Sink, caller: Caller) -> None
 
 
 def admitted(member: Member, stream: Any, head: AnyHead) -> Caller | None:
-    """The same checks for a stream, none of which a learner serves; None: it was refused, and has been ended."""
+    """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
     caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else admit(member, head, "stream")
     if isinstance(caller, Caller):
         return identified(caller, head, stream)
@@ -268,14 +268,14 @@ def admitted(member: Member, stream: Any, head: AnyHead) -> Caller | None:
 
 
 class StreamHandler(Stoppable, Protocol):
-    """What hears of a stream; the member knows it already."""
+    """The handler of a stream that is already registered with the member."""
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        """It is over, and nothing more is said there."""
+        """The stream is closed; nothing more may be sent."""
 
 
 def enter(member: Member, handler: StreamHandler, stream: Any, head: AnyHead) -> Caller:
-    """Whose stream it is. One that is refused is over for its handler at once; one that wants a leader ends with it."""
+    """Admits a stream and returns its caller. Cancels the handler on rejection; registers a `hasleader` stream."""
     caller = admitted(member, stream, head)
     if caller is None:
         handler.on_cancel(None)
@@ -289,17 +289,17 @@ BEARER: Final = "Bearer "
 
 
 def identified(caller: Caller, head: AnyHead, sink: object) -> Caller:
-    """With what tells who calls (A15)."""
+    """Adds the caller's credentials (A15)."""
     given = head.metadata.get("token") or head.metadata.get("authorization")
     if given:
         text = given[0] if isinstance(given[0], str) else given[0].decode("latin-1")
         return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
-    name = getattr(sink, "peer_common_name", None)  # the JSON gateway's sinks have none: its calls go by tokens (A55)
+    name = getattr(sink, "peer_common_name", None)  # absent for the JSON gateway, which uses only tokens (A55)
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
 
 def known_user(member: Member, caller: Caller) -> bytes | None:
-    """Who calls, as requests carry it (`pack_user`); None: his token must be asked for."""
+    """The caller's packed user, or None if the token must be looked up."""
     if caller.token is not None:
         return member.tokens.find(caller.token)
     name = caller.common_name
@@ -309,8 +309,8 @@ def known_user(member: Member, caller: Caller) -> bytes | None:
 
 
 def identify(member: Member, caller: Caller, done: Callable[[bytes], None]) -> None:
-    """Gives `done` who calls, at once if it is known or does not matter. For streams: each of their messages asks
-    anew, so a token that is used for nothing else lives on."""
+    """Resolves the caller for `done`, synchronously if cached or not needed. Streams call this for every message, which
+    keeps their token from expiring."""
     user = known_user(member, caller) if member.calls.with_users and not caller.user else caller.user
     if user is not None:
         done(user)
@@ -320,9 +320,10 @@ def identify(member: Member, caller: Caller, done: Callable[[bytes], None]) -> N
 
 
 class AuthRetrySink:
-    """The sink of a unary call that names a user while users seem to be off, since this member lags behind.
+    """The Sink of a unary call with credentials while this possibly lagging member sees authentication as disabled.
 
-    When it is executed they may be on: then it is refused for want of a user, and made again with the one it names.
+    If it is enabled by the time the call executes, the call fails for lack of a user and is retried with its
+    credentials.
     """
 
     __slots__ = ("_call", "_sink", "reply")
@@ -345,7 +346,7 @@ class AuthRetrySink:
 
 
 class HeldCall:
-    """A unary call that goes on when it is known whose token it has, unless its client has gone by then."""
+    """A unary call that resumes once its token is resolved, unless the client has disconnected."""
 
     def __init__(self, member: Member, handler: Handler, sink: Any, token: int, caller: Caller, message: bytes) -> None:
         self._handler: Handler | None = handler
@@ -365,25 +366,25 @@ class HeldCall:
 
 
 class _Permission:
-    """The sink of a question to apply: whether whoever calls may go on."""
+    """The Sink of a permission query to apply."""
 
     def __init__(self, allowed: Callable[[], None], refused: Refused) -> None:
         self._allowed = allowed
         self._refused = refused
 
     def reply(self, _token: int, _message: bytes) -> None:
-        """Whoever calls may."""
+        """Permission is granted."""
         self._allowed()
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """Or may not, or nobody can tell."""
+        """Permission is denied, or the check failed."""
         self._refused(code, text)
 
 
 def permit(member: Member, user: bytes, op: Op, body: bytes, allowed: Callable[[], None], refused: Refused) -> None:
-    """For what apply has no part in: calls `allowed` if apply says that IS_ROOT, IS_USER or MAY_READ holds.
+    """Authorizes work that apply does not execute: calls `allowed` if apply confirms IS_ROOT, IS_USER or MAY_READ.
 
-    What root alone may do is asked for also while users seem to be off: they may be on, and this front not know yet.
+    IS_ROOT is checked even while authentication appears disabled, because this front's view may be stale.
     """
     if member.calls.with_users or op == Op.IS_ROOT:
         member.calls.read(_Permission(allowed, refused), 0, op, body, user=user)
@@ -392,5 +393,5 @@ def permit(member: Member, user: bytes, op: Op, body: bytes, allowed: Callable[[
 
 
 def if_allowed(member: Member, caller: Caller, op: Op, sink: Sink, token: int, then: Callable[[], None]) -> None:
-    """The same for a unary call, which fails if its caller may not."""
+    """As `permit` for a unary call, which fails if permission is denied."""
     permit(member, caller.user, op, b"", then, partial(sink.fail, token))

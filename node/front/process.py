@@ -59,13 +59,13 @@ from kvorum.wire.tls.listener import RejectionLog, TlsListener
 BACKLOG: Final = 4096
 
 DRAIN_S: Final = 5.0
-"""How long running calls are awaited at a stop."""
+"""How long shutdown waits for calls in flight."""
 
 CLOSE_STREAMS_S: Final = 0.1
 
 
 class FrontProcess:
-    """The shell around the services: sockets, links and time."""
+    """The front's I/O shell, which connects the services to sockets, links and timers."""
 
     def __init__(
         self, child: ChildContext, links: Links, logger: Logger, fail: Callable[[BaseException], None]
@@ -154,7 +154,7 @@ class FrontProcess:
             health.WATCH: health.watch(member, self._health),
         }
         if config.tracing is not None:
-            from kvorum.node.front.tracing.traces import Traces, exporter  # an extra of the package, and large
+            from kvorum.node.front.tracing.traces import Traces, exporter  # optional, and slow to import
 
             self._traces = Traces(config.tracing, exporter(config.tracing, logger))
             unary, streams = self._traces.unary(unary), self._traces.streams(streams)
@@ -185,14 +185,14 @@ class FrontProcess:
                 access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
                 http = ClientHttp(access, self._pages, gateway, console.pages if console else None)
             has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
-            # With TLS Go's HTTP server answers pings there, and counts none (G12).
+            # On such a TLS listener etcd uses Go's HTTP server, which does not limit pings (G12).
             counts_pings = not listener.is_secure or serves is ListenerKind.GRPC
             self._servers[serves, listener.is_secure] = Server(
                 unary=unary if has_grpc else {},
                 streams=streams if has_grpc else {},
                 limits=server_limits(child, counts_pings),
                 http1=http,
-                http2=http if listener.is_secure else None,  # with TLS a client may choose HTTP/2 for pages too (HT21)
+                http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
                 arrival=arrival,
             )
         self._listeners: list[asyncio.Server | TlsListener] = []
@@ -217,8 +217,8 @@ class FrontProcess:
         loop.call_later(config.election_timeout_s, self._check_leader)
 
     def _check_data(self) -> MemberHashes:
-        """Compares this member's data with the others' from now on, while it leads."""
-        from kvorum.node.start import remote_http  # its library is large, and few members compare
+        """Starts the periodic corruption checks, which run while this member is the leader."""
+        from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
         child, config = self._child, self._child.config
 
@@ -232,13 +232,13 @@ class FrontProcess:
         return hashes
 
     def _random_id(self) -> int:
-        """For leases."""
+        """A random lease ID."""
         return self._random.getrandbits(63)
 
-    # what arrives
+    # inputs
 
     def on_control(self, queued: bool) -> bool:
-        """Takes in what the other processes say apart from the streams."""
+        """Handles control frames from the other processes."""
         for frame in self.links.receive_control(queued=queued):
             kind = frame.kind
             if kind == Kind.STATE:
@@ -268,7 +268,7 @@ class FrontProcess:
         return False
 
     def on_data(self, queued: bool) -> bool:
-        """Takes in replies and deliveries, then writes every connection that has output once."""
+        """Handles replies and watch deliveries, then flushes each connection once."""
         links = self.links
         frames = links.receive(queued=queued)
         if frames:
@@ -306,7 +306,7 @@ class FrontProcess:
         self._flush()
 
     def _on_raft_state(self, states: States) -> None:
-        """Why proposals take so long may lie in the connections between the members."""
+        """Records peer connectivity, which may explain slow proposals."""
         connected = states.get(Process.RAFT, {}).get("connected_since")
         self._leaders.connected_since = None if connected is None else dict(connected)
 
@@ -330,7 +330,7 @@ class FrontProcess:
             self.member.is_changing_leader = False
 
     def _check_leader(self) -> None:
-        """Ends the streams that want a leader when there has been none for too long (WP11)."""
+        """Closes `hasleader` streams after too long without a leader (WP11)."""
         if self._leaders.check():
             self.watches.end_leaderless()
             for stream in list(self.member.leader_streams):
@@ -348,7 +348,7 @@ class FrontProcess:
         )
 
     def _listen(self, *, before_ready: bool) -> None:
-        """Those for metrics alone are served from the start: they tell what a member waits for (HT23)."""
+        """Metrics listeners are served before the member is ready, to show what it is waiting for (HT23)."""
         wanted = [one for one in self._child.listeners if (one.serves is ListenerKind.METRICS) is before_ready]
         task = self._loop.create_task(self._open_listeners(wanted))
         task.add_done_callback(partial(self._on_listening, before_ready))
@@ -358,7 +358,7 @@ class FrontProcess:
             self._listeners.append(await self._open(fd, [listener for listener in listeners if listener.fd == fd]))
 
     async def _open(self, fd: int, listeners: Sequence[Listener]) -> asyncio.Server | TlsListener:
-        """Serve on one socket: two listeners on it are one for TLS and one for plain connections."""
+        """Serves one socket, which a TLS and a plaintext listener may share."""
         sock = socket.socket(fileno=fd)
         sock.setblocking(False)
         factories = {one.is_secure: self._servers[one.serves, one.is_secure].protocol_factory for one in listeners}
@@ -381,10 +381,10 @@ class FrontProcess:
             self._child.lifeline.ready()
 
     async def stop(self) -> None:
-        """Stop accepting calls, then close the long-lived streams, then wait for the other calls for a while.
+        """Stops accepting calls, closes long-lived streams, then drains the remaining calls.
 
-        A client whose watch ends with Unavailable opens it again at another member, or here after the restart, and
-        resumes; waiting for it to leave by itself would only make every stop slow.
+        A client whose watch fails with Unavailable resumes it at another member or after the restart. Waiting for it to
+        disconnect would only slow every shutdown.
         """
         for listener in self._listeners:
             listener.close()
@@ -441,12 +441,12 @@ class FrontProcess:
 def tokens_of(
     settings: AuthTokens, calls: PendingCalls, loop: asyncio.AbstractEventLoop, run_in_thread: RunInThread
 ) -> Tokens:
-    """The tokens that --auth-token asks for."""
+    """The token provider selected by --auth-token."""
     if settings.kind is TokenKind.SIMPLE:
         return MemberTokens(calls, loop.call_later, settings.ttl_s)
     if settings.kind is TokenKind.NONE:
         return NoTokens(calls)
-    from kvorum.node.front.auth.jwt_tokens import (  # its library is large, and few have use for it
+    from kvorum.node.front.auth.jwt_tokens import (  # lazy: slow to import and rarely needed
         JwtTokens,
         load_keys,
     )
@@ -456,7 +456,7 @@ def tokens_of(
 
 
 def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
-    """The wire's limits as the flags set them."""
+    """The gRPC server limits from the flags."""
     config = child.config
     return ServerLimits(
         message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
@@ -469,12 +469,12 @@ def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
 
 
 def main(child: ChildContext) -> None:
-    """Runs a front process until the supervisor says stop."""
+    """Runs a front process until the supervisor stops it."""
     malloc.keep_large_buffers()
     logger = Logger.open(child.config.log)
 
     def build(fail: event_loop.Fail) -> FrontProcess:
-        fronts = [Process.FRONT + i for i in range(child.config.front_workers)]  # itself too, for figures
+        fronts = [Process.FRONT + i for i in range(child.config.front_workers)]  # including itself, for metrics
         peers = [Process.RAFT, Process.APPLY, Process.WATCH, *fronts]
         links = Links(child.run_dir, Process.FRONT + child.index, peers)
         for sender, kind in (

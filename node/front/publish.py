@@ -1,6 +1,6 @@
-"""What the first front of a member has logged at every start: who the member is, and its capabilities.
+"""Publishes the member's attributes and capabilities through Raft at every start, from the first front.
 
-Until that is in the log, the store has caught up and the cluster has a version, the member takes no clients.
+The member accepts clients once they are applied, the store has caught up and the cluster has a version.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from kvorum.pb.internal_pb2 import MembershipState, Publish
 
 
 class ProposalSender(Protocol):
-    """Where proposals go (`PendingCalls`)."""
+    """The part of `PendingCalls` that sends proposals."""
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes) -> None:
-        """Logs and executes a request; the sink gets its answer."""
+        """Proposes a request; the sink gets the response."""
 
 
 class Publisher:
-    """Proposes until it is done. `own` is None in the other fronts, which only wait for what the log says.
+    """The startup task that retries publishing until it succeeds. In other fronts `own` is None and it only waits.
 
-    `calls` takes the proposals; `on_published` is called once, `on_ready` once when clients may come.
+    `on_published` and `on_ready` (clients can be served) are each called once.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class Publisher:
         self._publishing = False
 
     def on_caught_up(self) -> None:
-        """The store holds what the log held at the start."""
+        """The store has applied the log as of startup."""
         self._caught_up = True
         self.go_on()
 
     def on_members(self, state: MembershipState) -> None:
-        """The log says so of the members."""
+        """Updates the membership."""
         member = self._member
         member.cluster_version = state.cluster_version
         member.members = frozenset([one.ID for one in state.members])
@@ -65,7 +65,7 @@ class Publisher:
         self.go_on()
 
     def go_on(self) -> None:
-        """Does what there is to do; called when anything has changed, and once in a while, since proposals get lost."""
+        """Takes the next step. Called on every change, and periodically because proposals can be lost."""
         if self._ready or not self._caught_up:
             return
         if self._own is not None and not self._published and not self._publishing:
@@ -88,7 +88,7 @@ class Publisher:
 
 
 class ResultSink:
-    """A sink that says whether the request was executed."""
+    """A Sink that reports only whether the request succeeded."""
 
     def __init__(self, done: Callable[[bool], None]) -> None:
         self._done = done

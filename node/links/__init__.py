@@ -1,0 +1,1 @@
+"""Inter-process communication within a member: sockets, flow control and message formats."""

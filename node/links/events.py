@@ -1,13 +1,13 @@
-"""The EVENTS stream from apply to watch, and WATCH_ASK, what watch asks of it.
+"""Wire format of the EVENTS stream (apply to watch) and of WATCH_ASK requests (watch to apply).
 
-A frame of EVENTS holds items, in the order of the store's revisions:
+An EVENTS frame holds items in revision order:
 
     REVISION   the events of one revision
-    MARKER     the answer to a marker ask: here the receiver stands exactly at the store's revision
-    HISTORY    the answer to a history ask: past events of whole revisions, complete for [from, to]
-    GAP        (from, to] were withheld for want of credit, or nobody had asked for them
+    MARKER     response to a marker request: the receiver is now exactly at the store's revision
+    HISTORY    response to a history request: all past events of the revisions [from, to]
+    GAP        (from, to] were withheld for lack of credit, or because there were no watchers
 
-An item is a header (`_ITEM`) and a body. All numbers are little-endian.
+An item is a header (`_ITEM`) and a body. Integers are little-endian.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 Change = tuple[bool, bytes, bytes, bytes | None]
-"""One event: is it a DELETE, key, KeyValue bytes as the client gets them, KeyValue bytes before the revision."""
+"""One event: whether it is a DELETE, the key, the serialized KeyValue, and the KeyValue before the revision."""
 
 RevisionChanges = tuple[int, list[Change]]
 
 
 class Item(IntEnum):
-    """What an item of the stream is."""
+    """The item types of the EVENTS stream."""
 
     REVISION = 1
     MARKER = 2
@@ -33,7 +33,7 @@ class Item(IntEnum):
 
 
 class Revision(NamedTuple):
-    """The events of one revision, in their order; `has_prev` says whether previous values were asked for."""
+    """The events of one revision, in order. `has_prev`: previous values were requested."""
 
     revision: int
     has_prev: bool
@@ -42,17 +42,17 @@ class Revision(NamedTuple):
 
 
 class Marker(NamedTuple):
-    """Every event up to `revision` was sent before this, as far as events were wanted."""
+    """A sync point: all requested events up to `revision` precede it."""
 
     ask: int
     revision: int
     compacted: int
     with_users: bool = False
-    """Whether users were on when it was answered."""
+    """Whether authentication was enabled at this marker."""
 
 
 class History(NamedTuple):
-    """Events of [start, end]; `refused` says that `start` is compacted, and then there are none."""
+    """The events of [start, end]; none if `refused`, which means that `start` is compacted."""
 
     ask: int
     start: int
@@ -193,7 +193,7 @@ def decode(data: bytes, at: int = 0) -> Iterator[Revision | Marker | History | G
 
 
 class MarkerRequest(NamedTuple):
-    """Asks for a MARKER; from it on events are sent, with previous values, as wanted here."""
+    """A request for a MARKER. It also selects whether events and previous values are sent afterwards."""
 
     ask: int
     want_events: bool
@@ -201,7 +201,7 @@ class MarkerRequest(NamedTuple):
 
 
 class HistoryRequest(NamedTuple):
-    """Asks for a HISTORY from revision `start`. `ranges` are (key, range_end) as in requests; None is every key."""
+    """A request for HISTORY from revision `start`. `ranges` are (key, range_end) as in the API; None means all keys."""
 
     ask: int
     start: int

@@ -1,9 +1,8 @@
-"""The two ways to a process: datagrams for small frames, ZeroMQ's queue for all others.
+"""The two transports between a member's processes: Unix datagrams for small frames, ZeroMQ for the rest.
 
-A datagram is read by the process's own thread, so one thread wakes up where a ZeroMQ message wakes three: its sender's
-and its receiver's I/O thread, too. That is most of what a lone request costs. But a socket holds few datagrams, and no
-large ones. What it does not take goes through the queue, which takes everything. So frames may overtake each other on
-the way; each has a number, and the inbox puts those of one sender in order.
+A datagram wakes one thread, whereas a ZeroMQ message also wakes the I/O threads at both ends; wake-ups dominate the
+latency of a single request. But a socket buffers only a few small datagrams, so the overflow goes through ZeroMQ's
+unbounded queue. Frames can therefore overtake each other, and the inbox restores each sender's order by frame number.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ import zmq
 from kvorum.node.links.frames import Frame, Kind, pack, unpack
 
 DATAGRAM_BYTES: Final = 120 << 10
-"""Larger frames go through the queue: they are batches, for which a wake-up is nothing. Each receive allocates this
-much, so it stays below the 128 KiB from which glibc maps memory."""
+"""Larger frames use the queue: for such batches a wake-up is negligible. Each receive allocates this much, so it stays
+below glibc's 128 KiB mmap threshold."""
 
 MOST_FRAMES: Final = 256
-"""Frames taken in at once, so that one turn stays short."""
+"""Frames per read, to keep loop iterations short."""
 
 AWAITED: Final = frozenset({Kind.AHEAD, Kind.ANSWERS})
-"""Whoever sent one of these waits for what is made of it, or a client does. So nothing is looked for behind it."""
+"""Latency-critical frames: the sender or a client is waiting, so reading stops after one of them."""
 
 
 class QueueIn(Protocol):
@@ -45,51 +44,51 @@ class QueueOut(Protocol):
 
 
 class DatagramsIn(Protocol):
-    """A datagram socket that does not block."""
+    """A non-blocking datagram socket."""
 
     def has_more(self) -> bool:
-        """Whether one is there."""
+        """Whether a datagram is available."""
 
     def recv(self, size_bytes: int, /) -> bytes:
-        """Raises BlockingIOError when none is there."""
+        """Raises BlockingIOError if none is available."""
 
     def close(self) -> None: ...
 
 
 class DatagramsOut(Protocol):
-    """Where datagrams go."""
+    """The sending side of a datagram socket."""
 
     def send(self, data: bytes, /) -> object:
-        """Raises OSError when they are not taken: for want of room, or since nobody is there yet."""
+        """Raises OSError if the receiver's buffer is full or it is not bound yet."""
 
     def close(self) -> None: ...
 
 
 class Inbox:
-    """What comes to one process, each sender's frames in the order in which they were sent."""
+    """A process's receive queue, which delivers each sender's frames in order."""
 
     def __init__(self, queue: QueueIn, datagrams: DatagramsIn) -> None:
         self._queue = queue
         self._datagrams = datagrams
-        self._next: dict[int, int] = {}  # by sender: the number of the frame that is due
-        self._early: dict[tuple[int, int], Frame] = {}  # by sender and number: came before the one that is due
+        self._next: dict[int, int] = {}  # sender -> next expected frame number
+        self._early: dict[tuple[int, int], Frame] = {}  # out-of-order frames by (sender, number)
         self.left = False
         """The queue may hold more: read it again without waiting."""
 
     def read(self, *, queued: bool) -> list[Frame]:
-        """The frames that are there; with `queued` false those in the queue are left there. No datagram is looked for
-        behind one of `AWAITED`.
+        """Returns the available frames, skipping the ZeroMQ queue unless `queued`. Stops reading datagrams after an
+        `AWAITED` frame.
 
-        To look into an empty queue costs 3 us, 10 in a process that has just been woken.
+        Polling an empty queue costs 3 us, or 10 us just after a wake-up.
         """
         frames: list[Frame] = []
         datagrams = self._datagrams
-        has_more = not queued or datagrams.has_more()  # without the queue it was they that called
+        has_more = not queued or datagrams.has_more()  # if not the queue, a datagram caused the wake-up
         while has_more:
             try:
                 datagram = datagrams.recv(DATAGRAM_BYTES)
             except BlockingIOError:
-                break  # they were read since, when the queue was
+                break  # already consumed together with the queue
             frame = unpack(datagram)
             self._take(frame, frames)
             has_more = frame.kind not in AWAITED and len(frames) < MOST_FRAMES and datagrams.has_more()
@@ -124,13 +123,13 @@ class Inbox:
         self._next[sender] = due
 
     def close(self) -> None:
-        """What has not been read is gone."""
+        """Discards unread frames."""
         self._queue.close(0)
         self._datagrams.close()
 
 
 class Sender:
-    """Frames of the process `sender` on their way to one inbox."""
+    """The sending side from process `sender` to one inbox."""
 
     def __init__(self, sender: int, queue: QueueOut, datagrams: DatagramsOut) -> None:
         self._sender = sender
@@ -146,13 +145,13 @@ class Sender:
             try:
                 self._datagrams.send(frame)
             except OSError:
-                pass  # the queue takes it
+                pass  # fall back to the queue
             else:
                 return
         self._queue.send(frame, zmq.NOBLOCK)
 
     def close(self) -> None:
-        """Nothing unsent is kept."""
+        """Discards unsent frames."""
         self._queue.close(0)
         self._datagrams.close()
 
@@ -166,7 +165,7 @@ class BoundDatagrams:
         self._socket.setblocking(False)
         self.recv = self._socket.recv
         self.fileno = self._socket.fileno
-        self._poll = select.epoll()  # a look costs 0.7 us, an empty socket's exception 3
+        self._poll = select.epoll()  # a poll costs 0.7 us, an empty socket's exception 3 us
         self._poll.register(self._socket, select.EPOLLIN)
 
     def has_more(self) -> bool:
@@ -187,7 +186,7 @@ class Datagrams:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         self.send = self._connect_and_send
-        """Raises OSError when the datagram is not taken."""
+        """Raises OSError if the datagram cannot be delivered."""
 
     def _connect_and_send(self, data: bytes, /) -> int:
         self._socket.connect(self._path)
@@ -195,5 +194,5 @@ class Datagrams:
         return self._socket.send(data)
 
     def close(self) -> None:
-        """Nothing more is sent."""
+        """Closes the socket."""
         self._socket.close()

@@ -1,11 +1,11 @@
-"""The rules of the streams between a member's processes, without their sockets.
+"""Credit-based flow control for the streams between a member's processes, without I/O.
 
-Every stream (one sender, one receiver, one kind) has two ends. The `Outlet` numbers what it sends and may send only
-while it has credit; the `Inlet` asserts that nothing was lost, repeated or reordered, and grants credit as it consumes.
-So no process ever blocks in a send, and what lies between two processes is bounded by the window plus one frame: an
-outlet with any credit left may send one frame of any size, otherwise a frame larger than the window could never pass.
+A stream has one sender, one receiver and one frame kind. Its `Outlet` may send only while it has credit. Its `Inlet`
+asserts that nothing was lost, duplicated or reordered, and grants credit as it consumes. So sends never block, and the
+data in flight is bounded by the window plus one frame: any credit allows one frame of any size, since a frame larger
+than the window could otherwise never pass.
 
-Streams of requests need no credit of their own: their sender counts its unanswered requests (`UNBOUNDED`).
+Request streams need no credit, because the sender limits its requests in flight (`UNBOUNDED`).
 """
 
 from typing import Final, Protocol
@@ -15,14 +15,14 @@ UNBOUNDED: Final = 1 << 62
 MIB: Final = 1 << 20
 
 WINDOW_BYTES: Final = 32 * MIB
-"""The credit of a bulk stream: a good second of full load, and small beside a member's memory budget."""
+"""The window of a bulk stream: over a second at full load, yet small relative to a member's memory."""
 
 PIECES_WINDOW_BYTES: Final = 1 * MIB
-"""That of large replies: small ones wait behind them in the same inbox, so these are about a millisecond of work."""
+"""The window for large replies: about a millisecond of work, since small replies queue behind them."""
 
 
 class Outlet:
-    """The sending end: `position` is what was sent, `granted` up to where the receiver allows it, in bytes."""
+    """The sending end of a stream: `position` bytes were sent, and `granted` are allowed in total."""
 
     __slots__ = ("granted", "position")
 
@@ -35,7 +35,7 @@ class Outlet:
         return self.position < self.granted
 
     def advance(self, size_bytes: int) -> int:
-        """Takes note of a frame that is sent; returns the position at which it starts."""
+        """Records a sent frame; returns its start position."""
         start = self.position
         assert start < self.granted, "a frame was sent without credit"
         self.position = start + size_bytes
@@ -48,7 +48,7 @@ class Outlet:
 
 
 class Inlet:
-    """The receiving end: asserts continuity, and says when to grant the sender more."""
+    """The receiving end of a stream: asserts continuity and decides when to grant credit."""
 
     __slots__ = ("consumed", "due", "granted", "position", "window_bytes")
 
@@ -58,7 +58,7 @@ class Inlet:
         self.consumed = 0
         self.granted = 0
         self.due = 0
-        """`grant` has something to say once so much is consumed."""
+        """The consumed total at which the next grant is due."""
 
     def accept(self, start: int, end: int) -> None:
         """A frame arrived that spans (start, end]."""
@@ -67,7 +67,7 @@ class Inlet:
         self.position = end
 
     def consume(self, size_bytes: int) -> None:
-        """So many of the accepted bytes no longer take memory here."""
+        """Marks accepted bytes as processed and freed."""
         self.consumed += size_bytes
         assert self.consumed <= self.position, "more was consumed than arrived"
 
@@ -82,13 +82,13 @@ class Inlet:
 
 
 class Streams(Protocol):
-    """All links of one process, as what works on top of them sees them (`link_zmq.Links`)."""
+    """The interface to all links of one process, implemented by `link_zmq.Links`."""
 
     def outlet(self, to: int, kind: int) -> Outlet:
         """The sending end of the stream of `kind` to `to`."""
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
-        """Sends one frame on a data stream; the caller has seen that its outlet is open."""
+        """Sends one data frame. The caller must have checked that the outlet is open."""
 
     def send_control(self, to: int, kind: int, payload: bytes) -> None:
         """Sends one control frame."""
@@ -97,4 +97,4 @@ class Streams(Protocol):
         """Grants the first window of a stream that this process receives."""
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:
-        """So many payload bytes of that stream are done with."""
+        """Marks payload bytes of a stream as processed."""

@@ -1,8 +1,7 @@
-"""The sockets under the links: each process binds one inbox for data and one for control (`inbox.py`).
+"""The ZeroMQ and datagram sockets between a member's processes: a data and a control inbox each (`inbox.py`).
 
-ZeroMQ's are PUSH/PULL over `ipc://` in the generation's run directory. Without a high-water mark a send never blocks:
-the bound on what is in flight is the streams' credit (`link.py`). Linger is 0, since a generation that ends takes
-nothing along.
+ZeroMQ uses PUSH/PULL over `ipc://` in the generation's run directory. With no high-water mark a send never blocks;
+credit bounds the data in flight (`link.py`). Linger is 0, because no message needs to outlive its generation.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ from kvorum.runtime.lifeline import Lifeline
 CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted in total
 
 RECONNECT_MS: Final = 5
-"""A process may connect before its peer has bound; ZeroMQ's own 100 ms would show in every start."""
+"""A process may connect before its peer binds; ZeroMQ's default of 100 ms would delay every start."""
 
 CREDITED: Final = frozenset({Kind.ENTRIES, Kind.AHEAD, Kind.REPLIES, Kind.PIECES, Kind.EVENTS, Kind.DELIVERIES})
-"""The streams that flow by credit; in all others the sender bounds what it has under way itself."""
+"""The flow-controlled streams. On all others the sender limits its data in flight."""
 
 MAX_EVENTS: Final = 5
 """The descriptors of a `BlockingReader`. By default each poll would allocate room for 1,023."""
 
 DATAGRAMS: Final = "g"
-"""Ends the name of the socket that takes an inbox's datagrams."""
+"""The name suffix of an inbox's datagram socket."""
 
 
 def address(run_dir: str, process: int, control: bool) -> str:
@@ -41,17 +40,17 @@ def address(run_dir: str, process: int, control: bool) -> str:
 
 
 class Descriptors(NamedTuple):
-    """What tells that an inbox has something."""
+    """The file descriptors that signal input in an inbox."""
 
     datagrams: int
     queue: int
 
 
 class Links:
-    """All links of one process, which has two inboxes: one for data, one for control, which is read first.
+    """All links of one process, with a data inbox and a control inbox, which is read first.
 
-    An inbox is watched by two descriptors. That of its datagrams is readable while one is there. That of its queue is
-    when something may have come since it was last read to its end, as `receive` and `receive_control` do.
+    Each inbox has two descriptors. The datagram descriptor is level-triggered. The queue descriptor signals possible
+    input since `receive` or `receive_control` last drained the queue.
     """
 
     def __init__(self, run_dir: str, process: int, peers: Iterable[int]) -> None:
@@ -106,7 +105,7 @@ class Links:
         return inlet
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
-        """Sends one frame on a data stream; the caller has seen that its outlet is open."""
+        """Sends one data frame. The caller must have checked that the outlet is open."""
         outlet = self._outlets.get((to, kind)) or self.outlet(to, kind)
         self._out[to].send(kind, outlet.advance(len(payload)), payload)
 
@@ -119,7 +118,7 @@ class Links:
         self._grant(sender, kind, self.inlet(sender, kind))
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:
-        """So many payload bytes of that stream are done with; grants its sender more when it is time."""
+        """Marks payload bytes of a stream as processed, and grants more credit when due."""
         inlet = self._inlets[sender, kind]
         inlet.consume(size_bytes)
         if inlet.consumed >= inlet.due:
@@ -136,7 +135,7 @@ class Links:
         return self._data.left
 
     def receive(self, *, queued: bool = True) -> list[Frame]:
-        """Data frames that are there, or of these the datagrams alone; continuity is asserted."""
+        """Returns the available data frames (only datagrams unless `queued`) and asserts continuity."""
         frames = self._data.read(queued=queued)
         for sender, kind, start, end, _, _ in frames:
             inlet = self._inlets.get((sender, kind)) or self.inlet(sender, kind)
@@ -144,7 +143,7 @@ class Links:
         return frames
 
     def receive_control(self, *, queued: bool = True) -> list[Frame]:
-        """The control frames that are there, likewise. Credit is taken in here and not returned."""
+        """As `receive`, for control frames. Credit frames are consumed here."""
         others: list[Frame] = []
         while True:
             for frame in self._control.read(queued=queued):
@@ -157,7 +156,7 @@ class Links:
                 return others
 
     def close(self) -> None:
-        """Closes every socket; nothing unsent is kept."""
+        """Closes all sockets and discards unsent frames."""
         for inbox in (self._data, self._control):
             inbox.close()
         for sender in (*self._out.values(), *self._out_control.values()):
@@ -166,11 +165,10 @@ class Links:
 
 
 class LoopReader:
-    """Reads an inbox from an event loop. ZeroMQ's descriptor is edge-triggered, so each wake drains its queue.
+    """An inbox reader for asyncio. ZeroMQ's descriptor is edge-triggered, so each wake-up must drain the queue.
 
-    `on_ready(queued)` handles what is there, in the queue, too, or only of the datagrams, and returns whether it may
-    have left something in the queue; then it is called again in the next turn of the loop, behind whatever else is
-    ready there.
+    `on_ready(queued)` handles the datagrams and, if `queued`, the queue. If it returns True, frames may remain, and it
+    is called again in the next loop iteration, after other ready callbacks.
     """
 
     def __init__(
@@ -185,7 +183,7 @@ class LoopReader:
         self._again = False
         add_reader(descriptors.datagrams, partial(on_ready, False))
         add_reader(descriptors.queue, self._wake)
-        call_soon(self._wake)  # what came before the descriptor was watched
+        call_soon(self._wake)  # frames may have arrived before the descriptor was registered
 
     def _wake(self) -> None:
         if self._on_ready(True) and not self._again:
@@ -198,16 +196,16 @@ class LoopReader:
 
 
 class Arrivals(NamedTuple):
-    """What a wait brought."""
+    """The frames received by one wait."""
 
     control: list[Frame]
     data: list[Frame]
 
 
 class BlockingReader:
-    """Reads the inboxes of a process without an event loop, and hears the supervisor's stop.
+    """An inbox reader for processes without asyncio, which also detects the supervisor's stop request.
 
-    Polling the descriptors costs 0.4 us. ZeroMQ's own poller takes 3 us, and so does each look into an empty queue.
+    Polling the descriptors costs 0.4 us. ZeroMQ's own poller takes 3 us, as does each read of an empty queue.
     """
 
     def __init__(self, links: Links, lifeline: Lifeline) -> None:
@@ -220,9 +218,9 @@ class BlockingReader:
         self._is_first = True
 
     def wait(self, patience_s: float) -> Arrivals | None:
-        """What has arrived, waiting up to `patience_s` for it; None when the supervisor said stop."""
+        """Waits for frames until the timeout. Returns None if the supervisor requested a stop."""
         links = self._links
-        is_first, self._is_first = self._is_first, False  # no descriptor may tell of what came before it was watched
+        is_first, self._is_first = self._is_first, False  # frames that predate the poller may not signal
         data_left = is_first or links.data_left
         ready = dict(self._poll.poll(0 if data_left else patience_s, MAX_EVENTS))
         if self._lifeline_fd in ready and self._lifeline.stop_requested():

@@ -1,4 +1,4 @@
-"""What the log shows of a request: its keys and settings, but of values only their sizes; of a reply its counts."""
+"""Formats requests and replies for the slow request log: keys, options and counts, but only the sizes of values."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import read_varint
 
 TEXT_CHARS: Final = 2000
-"""A text ends after about so many characters: clients choose how many operations a transaction has."""
+"""Approximate length limit, since clients control the size of a transaction."""
 
 KEY_BYTES: Final = 300
-"""So much of a key is shown."""
+"""Keys are truncated to this length."""
 
 
 def message_text(message: type[Message], body: bytes) -> str:
-    """The text of a packed request; of one that cannot be read there is none."""
+    """Formats a serialized request; empty if it is malformed."""
     try:
         return request_text(message.FromString(body))
     except DecodeError:
@@ -66,8 +66,8 @@ def _scalar(field: FieldDescriptor, value: Any) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-# What is slow is often large, and parsing 100 MB for one number would hold everybody up. So these read a reply as the
-# store writes it: a header of less than 128 bytes first, then the fields in the order of their numbers.
+# Slow replies are often large, and parsing 100 MB for one number would block the process. These functions rely on the
+# store's encoding: a header below 128 bytes, then the fields in numeric order.
 
 
 def second_field(reply: bytes) -> int:

@@ -1,11 +1,10 @@
-"""Requests and replies as they travel inside a member, and as they lie in the log.
+"""The encoding of requests and replies between a member's processes and in Raft log entries.
 
-A front gathers the requests of one turn of its loop into a *batch*: a header that says whose requests these are, then
-one record per request. Raft logs batches as they are and never looks inside; apply executes the records in order. A
-request's id is (member, incarnation, sequence): the sequence of the first record stands in the batch's header, the
-others follow on, so the id costs nothing per request.
+A front collects requests into a *batch*: a header that identifies their origin, then one record per request. Raft logs
+batches unchanged, and apply executes the records in order. A request ID is (member, incarnation, sequence). Only the
+first sequence is stored, in the header, so IDs cost nothing per request.
 
-A record may begin with who asks (`pack_user`): rights are checked where the request is executed, at apply.
+A record may start with its user (`pack_user`), because apply checks permissions at execution.
 """
 
 import struct
@@ -15,7 +14,7 @@ from typing import Final, NamedTuple
 
 
 class Op(IntEnum):
-    """What a record asks for. Numbers below 64 lie in logs and must never change their meaning."""
+    """Request opcodes. Those below 64 are stored in the WAL and must never change meaning."""
 
     PUT = 1
     DELETE_RANGE = 2
@@ -44,7 +43,7 @@ class Op(IntEnum):
     AUTHENTICATE = 25  # body: a Login
     DOWNGRADE = 40  # body: a DowngradeRequest to enable or cancel, its version as MAJOR.MINOR.0
     LEASE_CHECKPOINT = 41
-    # answered by apply, never logged
+    # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65
     TXN_READ = 66
@@ -60,10 +59,10 @@ class Op(IntEnum):
     USER_GET = 77
     USER_LIST = 78
     ROLE_GET = 79
-    PASSWORD = 80  # body: a user's name; answer: revision of the users (8 bytes), then the hash, empty for no user
-    TOKEN = 81  # body: a token; answer: whose it is, as `pack_user` has it
+    PASSWORD = 80  # body: a user name; reply: auth revision (8 bytes), then the hash (empty for an unknown user)
+    TOKEN = 81  # body: a token; reply: its packed user
     ROLE_LIST = 82
-    MAY_READ = 83  # these three: whether whoever asks may go on; the first has a RangeRequest, the others no body
+    MAY_READ = 83  # these three are permission checks; only the first has a body, a RangeRequest
     IS_ROOT = 84
     IS_USER = 85
     STREAM_CREDIT = 89
@@ -71,17 +70,17 @@ class Op(IntEnum):
 
 
 class AuthMethod(IntEnum):
-    """By what it is known who asks. That decides which changes of the users since then count."""
+    """How a caller was authenticated, which determines the auth changes that invalidate the credential."""
 
     LOGIN = 1
-    """A token kept by the members: good until the user's password changes, he goes, or users are turned off."""
+    """A simple token: valid until the password changes, the user is deleted or authentication is disabled."""
     CLAIM = 2
-    """A signed token: good for keys until anything about users changes."""
+    """A JWT: valid for key access until the auth revision changes."""
     CERTIFICATE = 3
     MEMBER = 4
-    """The member itself, which may do everything (A58)."""
+    """The member itself, which has full access (A58)."""
     REFUSED = 5
-    """Nobody: the token was no good. In place of revision and name stand the code and text of the error."""
+    """An invalid token. The revision and name fields hold the error code and text."""
 
 
 FORMAT_VERSION: Final = 1
@@ -90,19 +89,19 @@ BATCH: Final = struct.Struct("<IBBHIQQQ")
 """Length of the whole batch, format version, origin process, flags, count, member, incarnation, first sequence."""
 
 URGENT: Final = 1
-"""Flag of a batch: raft takes it when it refuses others for the backlog of apply (P5, `PriorityRequest`)."""
+"""Batch flag: raft accepts it even when apply's backlog makes it reject others (P5, `PriorityRequest`)."""
 
 RECORD: Final = struct.Struct("<IBBH")
-"""Length of what follows, op, flags, and how much of what follows says who asks; the rest is the body."""
+"""Payload length, op, flags, and the length of the packed user that precedes the body."""
 
 READ: Final = struct.Struct("<IBBHQ")
 """As RECORD, with the request's own sequence."""
 
 OP_AT: Final = 4
-"""Where the op stands in both."""
+"""The offset of the op in RECORD and READ."""
 
 LINEARIZABLE: Final = 1
-"""Flag of a READ: the answer must hold everything that was acknowledged anywhere before the request came."""
+"""READ flag: the response must reflect every write acknowledged before the request arrived."""
 
 DEFERRABLE: Final = 2
 """Flag of a READ: apply answers DEFERRED instead of building a large reply. A RANGE_STREAM with it is flow-controlled
@@ -117,36 +116,34 @@ REPLY: Final = struct.Struct("<QIB")
 MORE: Final = 0x80
 
 PIECE: Final = struct.Struct("<QQQ")
-"""Before each piece of a large reply: sequence, size of the whole, and where in it the piece lies."""
+"""Header of each chunk of a large reply: sequence, total size, offset."""
 
 ELSEWHERE: Final = 0x7F
-"""Code of a reply that no client sees: the leader's apply alone can answer this, and here it is not."""
+"""Internal reply code: only the leader can serve this request."""
 
 DEFERRED: Final = 0x7E
-"""Code of a reply that no client sees: the reply would be large, so the front sends the read again when it has the
-capacity."""
+"""Internal reply code: the reply would be large, so the front resends the read when it has capacity."""
 
 AUTHENTICATED: Final = 1
-"""Flag of a RECORD that says who asks. A release that knows no users stops at it."""
+"""RECORD flag: the record has a user. A release without authentication stops at such a record."""
 
 USER: Final = struct.Struct("<BQ")
-"""Who asks: how that is known, and at which revision of the users; the name follows."""
+"""A packed user: AuthMethod and auth revision, followed by the name."""
 
 MAX_NAME_BYTES: Final = 4096
-"""Longer names of users are not taken: each request of the user carries it."""
+"""User name limit, because every request carries the name."""
 
 USERS_SEQUENCE: Final = 0
-"""What apply tells a front of its own accord, as a reply that others follow: a byte, 1 while users are on."""
+"""The sequence of apply's unsolicited partial reply to a front: one byte, 1 if authentication is enabled."""
 
 FIRST_CHANGE_SEQUENCE: Final = 1 << 61
 FIRST_FORWARD_SEQUENCE: Final = 3 << 60
 FIRST_READ_SEQUENCE: Final = 1 << 62
-"""Changes of members, forwarded questions and reads are numbered apart from proposals, so that a batch of proposals is
-always gapless."""
+"""Membership changes, forwarded requests and reads have separate sequence ranges, so proposal batches are gapless."""
 
 
 class Batch(NamedTuple):
-    """One batch of a log entry: whose requests these are, and where its records lie in the entry's data."""
+    """One batch in a log entry: its origin and the offsets of its records."""
 
     origin: int
     size: int  # requests
@@ -174,17 +171,17 @@ def is_urgent(batch: bytes) -> bool:
 
 
 def pack_user(name: str, revision: int, known: AuthMethod) -> bytes:
-    """Who asks, as it stands before a request's body."""
+    """Encodes the user that precedes a request's body."""
     return USER.pack(known, revision) + name.encode()
 
 
 def pack_refused(code: int, text: str) -> bytes:
-    """The same of somebody whose token was no good."""
+    """As `pack_user`, for a caller with an invalid token."""
     return pack_user(text, code, AuthMethod.REFUSED)
 
 
 def is_user(data: bytes) -> bool:
-    """Whether that is what `pack_user` or `pack_refused` gives, or nobody. For what another member has sent."""
+    """Validates a packed user from a peer: empty, or the output of `pack_user` or `pack_refused`."""
     if not data:
         return True
     if len(data) < USER.size:
@@ -198,28 +195,28 @@ def is_user(data: bytes) -> bool:
 
 
 OWN: Final = pack_user("", 0, AuthMethod.MEMBER)
-"""Who asks when the member does."""
+"""The packed user of the member's internal requests."""
 
 
 def pack_record(op: int, body: bytes, user: bytes = b"") -> bytes:
-    """One request of a batch; the body is the API's request message as it came."""
+    """Encodes one request of a batch; the body is the unmodified API message."""
     return RECORD.pack(len(user) + len(body), op, AUTHENTICATED if user else 0, len(user)) + user + body
 
 
 def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes = b"") -> bytes:
-    """One request that is answered without the log."""
+    """Encodes a request that bypasses the Raft log."""
     return READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
 
 
 def are_replies(data: bytes, at: int) -> bool:
-    """Whether `data[at:]` is one packed reply after the other, as far as that shows."""
+    """Whether `data[at:]` is a well-framed sequence of replies."""
     while at + REPLY.size <= len(data):
         at += REPLY.size + REPLY.unpack_from(data, at)[1]
     return at == len(data)
 
 
 def are_batches(data: bytes) -> bool:
-    """Whether `data` is one batch after the other, as far as their headers show."""
+    """Whether `data` is a well-framed sequence of batches."""
     at = 0
     end = len(data)
     while at + BATCH.size <= end:
@@ -231,9 +228,9 @@ def are_batches(data: bytes) -> bool:
 
 
 def batches(data: bytes, at: int = 0, end: int | None = None) -> Iterator[Batch]:
-    """The batches of one log entry, in order: `data[at:end]`.
+    """The batches of the log entry in `data[at:end]`, in order.
 
-    An unknown format stops the member: it must not guess what was agreed.
+    An unknown format stops the member, which must not guess at a committed entry.
     """
     if end is None:
         end = len(data)

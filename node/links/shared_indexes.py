@@ -1,18 +1,17 @@
-"""How far the log is, and who was answered, of entries that apply executes ahead of it: numbers in memory that both
-processes map, so that nobody need be woken to tell them."""
+"""Shared memory through which raft and apply track speculative entries without waking each other."""
 
 import mmap
 
 
 class SharedIndexes:
-    """Processes that are copied after it was made share it. 0: no entry yet."""
+    """The synced and responded indexes (0: none yet), shared by all processes forked after its creation."""
 
     def __init__(self) -> None:
-        self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")  # each is written and read in one piece
+        self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")  # each is read and written atomically
 
     @property
     def kept(self) -> int:
-        """The last entry handed out ahead that the log has. Raft writes it, as soon as it knows."""
+        """The last speculative entry synced to the WAL. Raft updates it right after the sync."""
         return self._numbers[0]
 
     @kept.setter
@@ -21,7 +20,7 @@ class SharedIndexes:
 
     @property
     def answered(self) -> int:
-        """The last one whose answers have left. Who sends them writes it, before anybody can react to them."""
+        """The last entry whose responses were sent. The sender updates it before a client can react."""
         return self._numbers[1]
 
     @answered.setter

@@ -1,4 +1,4 @@
-"""Asks the member's processes for their state: what Status, the health pages and the metrics are made of."""
+"""Queries the member's processes for their state, for the Status RPC, health endpoints and metrics."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import orjson
 from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind
 
 States = dict[int, dict[str, Any]]
-"""By process: what it answered. A process that did not answer in time is missing."""
+"""State reports by process. A process that did not respond in time is missing."""
 
 TIMEOUT_S: Final = 2.0
 
 
 class StateQueries:
-    """Asks under way; `send_control(process, kind, payload)` and `call_later(delay_s, callback)` are the shell's."""
+    """The state queries in flight. `send_control` writes to the links; `call_later` comes from the event loop."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class StateQueries:
         self._asks: dict[int, tuple[set[int], States, Callable[[States], None], Any]] = {}
 
     def ask(self, processes: set[int], done: Callable[[States], None]) -> None:
-        """Calls `done` once: when all have answered, or with what is there after `TIMEOUT_S`."""
+        """Calls `done` once: with all responses, or with those received within `TIMEOUT_S`."""
         number = self._next
         self._next += 1
         timer = self._call_later(TIMEOUT_S, lambda: self._finish(number))
@@ -38,11 +38,11 @@ class StateQueries:
             self._send_control(process, Kind.STATE_ASK, STATE_ASK.pack(number))
 
     def on_state(self, frame: Frame) -> None:
-        """A process answered."""
+        """Handles a STATE frame."""
         (number,) = STATE_ASK.unpack_from(frame.data, HEADER_BYTES)
         ask = self._asks.get(number)
         if ask is None:
-            return  # it came after the time-out
+            return  # the query has timed out
         missing, states, _, _ = ask
         states[frame.sender] = orjson.loads(frame.data[HEADER_BYTES + STATE_ASK.size :])
         missing.discard(frame.sender)
@@ -58,7 +58,7 @@ class StateQueries:
 
 
 def answer(frame: Frame, state: dict[str, Any]) -> bytes:
-    """The payload of the STATE frame that answers an ask."""
+    """The STATE payload in response to a STATE_ASK."""
     return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_ASK.size] + orjson.dumps(state)
 
 

@@ -1,8 +1,8 @@
-"""The figures a member publishes: every series with its type, labels and buckets, and the histogram that is counted in.
+"""The table of a member's Prometheus metrics (type, help, labels, buckets), and a fast histogram.
 
-Names, types and labels are those that dashboards and alerts for this API read. A process hands its figures over as a
-plain dict, `name -> figure`: a number; for a histogram what `Histogram.snapshot` gives; for a series with labels a list
-of `[[label values], number or snapshot]`. Figures of one name from several processes add up.
+Names, types and labels match etcd's, so that its dashboards and alerts work. A process reports a dict of name -> value:
+a number, a `Histogram.snapshot` or, for a labelled series, a list of `[[label values], number or snapshot]`. Values
+from several processes are summed.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ MetricValues = dict[str, Any]
 
 
 class Histogram:
-    """Counts observations into buckets with fixed upper bounds (inclusive), and adds them up.
+    """A histogram with fixed, inclusive upper bounds.
 
-    `observe` takes 0.15 us: no count of its own, the buckets' sum is that; bisect is in C.
+    `observe` takes 0.15 us: bisect runs in C, and the count is derived from the buckets.
     """
 
     __slots__ = ("bounds", "counts", "sum")
@@ -40,7 +40,7 @@ class Histogram:
 
 
 class SeriesType(StrEnum):
-    """Types of the text format."""
+    """Prometheus metric types."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -48,7 +48,7 @@ class SeriesType(StrEnum):
 
 
 class Series(NamedTuple):
-    """One published series; `bounds` belong to a histogram."""
+    """The definition of one metric. Only histograms have `bounds`."""
 
     name: str
     type: SeriesType
@@ -299,7 +299,7 @@ REQUEST_TYPES: Final[dict[int, str]] = {
     Op.RANGE: "Range",
     Op.TXN_READ: "ReadonlyTxn",
 }
-"""What the labels `op` and `type` call a request."""
+"""The values of the `op` and `type` labels."""
 
 SERIES: Final[dict[str, Series]] = {
     series.name: series
@@ -316,14 +316,14 @@ def histogram(name: str) -> Histogram:
 
 
 class Histograms:
-    """The histograms of a series with labels, one for each set of their values, in the order of its labels."""
+    """A labelled histogram: one Histogram per combination of label values."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._by_values: dict[tuple[str, ...], Histogram] = {}
 
     def of(self, *values: str) -> Histogram:
-        """The one with these values; whoever observes often keeps it."""
+        """The histogram for these label values. Hot paths should cache it."""
         found = self._by_values.get(values)
         if found is None:
             found = self._by_values[values] = histogram(self._name)
@@ -335,7 +335,7 @@ class Histograms:
 
 
 def add(total: Any, figure: Any) -> Any:
-    """Two figures of one series as one."""
+    """The sum of two values of one series."""
     if isinstance(figure, dict):
         return {
             "buckets": [a + b for a, b in zip(total["buckets"], figure["buckets"], strict=True)],

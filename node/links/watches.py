@@ -1,22 +1,21 @@
-"""What fronts and watch tell each other: the streams WATCHES (front to watch) and DELIVERIES (watch to front).
+"""Wire format of the streams WATCHES (front to watch) and DELIVERIES (watch to front).
 
-A front registers under a *handle*, a number that it draws once and never again; whatever still comes for a handle that
-it has canceled is dropped. Registrations of one front that are live and want the same events form a *group*, so that an
-event names one group, however many there are.
+A front registers under a *handle*, a number that it never reuses; deliveries for a cancelled handle are dropped. Live
+registrations of one front for the same events form a *group*, so an event is addressed once for all of them.
 
-Creates and asks of one front are answered in their order (`ANSWERED`), each with the store's revision at a moment after
-it was made. The items of DELIVERIES are in the order of the revisions they speak of:
+A front's creates and marker requests complete in order (`ANSWERED`), each with a store revision read after the request.
+DELIVERIES items are in revision order:
 
-    ANSWERED   the next so many creates and asks of this front are answered, at a revision, with users on or off
-    LIVE       a registration has joined a group, and has been given all it wants below a revision
+    ANSWERED   the next n creates and marker requests are complete, with the revision and authentication state
+    LIVE       a registration has joined a group and has all its events below a revision
     EVENTS     events of one revision, for live groups
-    CAUGHT_UP  past events for registrations that are behind, and the revision up to which they are now served
-    BEHIND     no registration is live any more; the groups are void, and all go on from where they stand
-    COMPACTED  a registration has ended: what it wanted next is compacted
-    FAILED     a registration has ended: the store cannot read what it wanted next
+    CAUGHT_UP  past events for registrations that are behind, and the last revision covered
+    BEHIND     all groups are dissolved, and each registration catches up from its position
+    COMPACTED  a registration is cancelled: its next revision is compacted
+    FAILED     a registration is cancelled: the store cannot read its next revision
 
-ANSWERED, LIVE and CAUGHT_UP name the revision up to which every live group has been given all it wants; at EVENTS that
-is the one before.
+ANSWERED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
+revision.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ NOPUT: Final = 1
 NODELETE: Final = 2
 PREV: Final = 4
 FRAGMENT: Final = 8
-"""Flags of a registration. `FRAGMENT` matters to the front alone, and keeps groups apart."""
+"""Registration flags. Only the front acts on `FRAGMENT`, but it also separates groups."""
 
 
 class WatchCommand(IntEnum):
@@ -54,7 +53,7 @@ class WatchDelivery(IntEnum):
 
 
 class Create(NamedTuple):
-    """A registration; `start` 0 means: what comes after the answer. (key, range_end) as in requests."""
+    """A new registration for (key, range_end) as in the API. `start` 0 means after the response's revision."""
 
     handle: int
     key: bytes
@@ -75,12 +74,12 @@ def encode_create(create: Create) -> bytes:
 
 
 def encode_cancel(handle: int) -> bytes:
-    """A CANCEL item: nothing more is wanted under this handle. It is not answered."""
+    """A CANCEL item for this handle. It has no response."""
     return _CANCEL.pack(WatchCommand.CANCEL, handle)
 
 
 def decode_watches(data: bytes, at: int = 0) -> Iterator[Create | int | None]:
-    """The items of a frame, from offset `at` on: a create, the handle of a cancel, or None for an ask."""
+    """Decodes the items from offset `at`: a Create, the handle of a cancel, or None for a marker request."""
     total = len(data)
     while at < total:
         item = data[at]
@@ -107,12 +106,12 @@ LONE_EVENTS: Final = struct.Struct("<BxxxIIIQQ")
 
 
 def encode_answered(count: int, revision: int, with_users: bool) -> bytes:
-    """An ANSWERED item. It has no events: in their place stands whether users were on."""
+    """An ANSWERED item. Its event count field holds whether authentication was enabled."""
     return ITEM.pack(WatchDelivery.ANSWERED, count, with_users, 0, revision)
 
 
 def encode_live(handle: int, group: int, next_revision: int) -> bytes:
-    """A LIVE item: everything below `next_revision` was given."""
+    """A LIVE item: everything below `next_revision` was delivered."""
     return ITEM.pack(WatchDelivery.LIVE, 0, 0, PAIR.size, next_revision) + PAIR.pack(handle, group)
 
 

@@ -1,0 +1,1 @@
+"""The lifecycle of a member's processes: supervisor, children, listeners and restarts."""

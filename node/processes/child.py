@@ -1,4 +1,4 @@
-"""What a child process of a member is given, and its first steps."""
+"""The context and entry point of the supervisor's child processes."""
 
 import os
 import sys
@@ -15,12 +15,11 @@ from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 THREAD_SWITCH_S: Final = 0.0002
-"""A helper thread that wants the interpreter gets it after this, not after 5 ms; and so does the thread that waits for
-it."""
+"""The GIL switch interval. The default of 5 ms would delay helper threads and the threads that wait for them."""
 
 
 class Role(StrEnum):
-    """What a child process does."""
+    """The role of a child process."""
 
     FRONT = "front"
     RAFT = "raft"
@@ -29,7 +28,7 @@ class Role(StrEnum):
 
 
 class ListenerKind(StrEnum):
-    """What a listener serves."""
+    """The kind of traffic that a listener serves."""
 
     ALL = "grpc+http"
     GRPC = "grpc"
@@ -37,14 +36,14 @@ class ListenerKind(StrEnum):
     METRICS = "metrics"
     """/metrics and the health checks, over HTTP."""
     PEERS = "peers"
-    """The other members: the one kind that is raft's and not the fronts'."""
+    """Peer traffic, the only kind that raft serves instead of the fronts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """A bound socket, shared by all that are given it; it listens already, except one for peers.
+    """A bound socket shared between processes. All but peer sockets are already listening.
 
-    `fd` is this process's own number for it.
+    `fd` is its descriptor in this process.
     """
 
     url: Url
@@ -53,7 +52,7 @@ class Listener:
 
     @property
     def is_secure(self) -> bool:
-        """Whether connections begin with TLS (`Config.client_tls`, of a peer listener `Config.peer_tls`)."""
+        """Whether the listener uses TLS (`Config.client_tls` or `Config.peer_tls`)."""
         return self.url.is_secure
 
 
@@ -69,15 +68,13 @@ class HeldFile:
 
 @dataclass(frozen=True, slots=True)
 class ChildContext:
-    """Everything that a child process knows when its `main(child)` is called.
+    """The argument of each child process's `main(child)`.
 
-    `index` numbers the fronts from 0. `run_dir` is this generation's directory for sockets, `incarnation` its 48
-    random bits. `listeners` are those for clients in fronts, those for members in raft, none elsewhere.
+    `index` numbers the fronts from 0. `run_dir` is the generation's socket directory and `incarnation` its 48-bit
+    random ID. Fronts get the client `listeners`, and raft the peer listeners.
 
-    `founding` is the first entry of the log of a member that founds its cluster (an internal.Founding message, the same
-    at all of its founders); it is empty for one that joined, whose log begins empty. It counts only while the log is
-    new. `remotes` are the other members and their peer URLs as they were at the first start: where to find them until
-    the log says more.
+    `founding` is the bootstrap entry for a new WAL (internal.Founding, identical on all initial members), or empty for
+    a member that joined. `remotes` are the peer URLs from the first start, used until the log supplies the membership.
     """
 
     role: Role
@@ -98,7 +95,7 @@ class ChildContext:
     """In raft and apply, the socket of `start_gate.py`, until the process has passed the gate."""
 
     def fds(self, run_dir: SocketDir | None) -> list[int]:
-        """The open files that it needs of its supervisor's."""
+        """The descriptors that the child inherits from the supervisor."""
         fds = [self.lock.fd, self.lifeline.fileno(), *self.start_gate, *(listener.fd for listener in self.listeners)]
         return fds if run_dir is None else [*fds, *run_dir.inherited_fds]
 
@@ -108,13 +105,13 @@ class ChildContext:
 
 
 def run_child(child: ChildContext, entry: str) -> None:
-    """The target of the child process: tie it to its supervisor, import `module:function`, call it with `child`.
+    """The child's entry point: ties it to the supervisor, imports `module:function` and calls it with `child`.
 
-    An exception is told to the supervisor, logged with its traceback, and ends the process with 1.
+    An exception is reported to the supervisor and logged with its traceback, and the process exits with 1.
     """
     tie_to_parent(child.parent_pid, child.title)
     for fd in (child.lock.fd, child.lifeline.fileno(), *(listener.fd for listener in child.listeners)):
-        os.set_inheritable(fd, False)  # programs that a child runs are not the member
+        os.set_inheritable(fd, False)  # programs that the child executes must not inherit it
     try:
         module_name, _, function_name = entry.partition(":")
         __import__(module_name)

@@ -1,4 +1,4 @@
-"""What the processes with an event loop (front, raft) have in common: run until told to stop, never go on broken."""
+"""The asyncio main loop of the front and raft processes: runs until stopped, and exits on any unhandled error."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ TICK_S: Final = 0.5
 
 
 class Shell(Protocol):
-    """One process's work."""
+    """The interface that a process implements for the main loop."""
 
     @property
     def links(self) -> Links:
-        """Its inboxes, read here."""
+        """The links whose inboxes the loop reads."""
 
     def on_control(self, queued: bool, /) -> bool:
-        """Control frames may have come, by ZeroMQ's queue only if `queued`. Returns whether some were left in it."""
+        """Reads control frames, from ZeroMQ's queue only if `queued`. Returns whether some remain there."""
 
     def on_data(self, queued: bool, /) -> bool:
-        """Data frames may have come, likewise."""
+        """As `on_control`, for data frames."""
 
     def tick(self) -> None:
         """Called each `TICK_S`."""
 
     async def stop(self) -> None:
-        """The supervisor said stop: ends what is under way in order."""
+        """Shuts down gracefully at the supervisor's request."""
 
 
 Fail = Callable[[BaseException], None]
-"""Ends the process with this error, and with it the generation."""
+"""Terminates the process, and so the generation, with this error."""
 
 
 def run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
-    """Runs the shell that `build` makes, inside a running loop, until the supervisor says stop or something fails."""
+    """Builds the shell inside a running loop, and runs it until a stop request or a failure."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_run(child, build))
 
@@ -58,7 +58,7 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
         stopped.set()
 
     def guarded(step: Callable[..., bool | None]) -> Callable[..., bool]:
-        """A loop only logs what a callback raises; a process must not go on after it."""
+        """Makes a callback's exceptions fatal; asyncio would only log them."""
 
         def run_step(*arguments: bool) -> bool:
             try:
@@ -94,7 +94,7 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
     LoopReader(shell.links.data_fds, guarded(shell.on_data), loop.add_reader, loop.call_soon)
     loop.add_reader(child.lifeline.fileno(), on_lifeline)
     on_tick()
-    # The cores make no cycles, so a collection would only cost time; what start-up left is never looked at again.
+    # The cores create no cycles, so collection only costs time. Exclude startup objects permanently.
     gc.freeze()
     gc.disable()
     await stopped.wait()

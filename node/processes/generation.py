@@ -1,6 +1,6 @@
-"""The rules by which the supervisor judges its children: a pure core; times are seconds of a monotonic clock.
+"""The supervisor's failure detection and restart policy. Pure; times are monotonic seconds.
 
-A member lives and dies as a whole, so one bad child ends its generation.
+A *generation* is one run of all the member's processes. One failed child ends it.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,24 +12,23 @@ from kvorum.runtime.lifeline import ControlMessage
 from kvorum.runtime.liveness import BUSY_LIMIT_S
 
 UNREADY_MAX: Final = 3
-"""Generations in a row that may die before they are ready."""
+"""Limit on consecutive generations that fail before they are ready."""
 
 BACK_OFF_S: Final = (0.0, 0.1, 0.2, 0.4, 0.8, 1.0)
-"""Waits before the next generation, after the first, second, … that did not live long."""
+"""Restart delays after consecutive short-lived generations."""
 
 READY_BACK_OFF_S: Final = 0.2
-"""The longest wait after a generation that had served: clients are waiting for the next."""
+"""The maximum delay after a generation that was serving, since clients are waiting."""
 
 LIVED_LONG_S: Final = 10.0
 
 FIRST_MESSAGE_LIMIT_S: Final = 30.0
-"""What a child may take to load its program before it says anything. Several members that start at once on a busy
-machine of two cores have been seen to take 10 s; to kill and start them again makes it worse.
-"""
+"""Timeout for a child's first message. Several members starting together on a busy two-core machine can take 10 s, and
+restarting them makes that worse."""
 
 
 class GenerationState(Enum):
-    """Where a generation stands."""
+    """The lifecycle state of a generation."""
 
     STARTING = "starting"
     READY = "ready"
@@ -53,7 +52,7 @@ class _Child:
 
 
 class Generation:
-    """The children of one generation, by name, and what was heard of them."""
+    """The liveness state of one generation's children, by name."""
 
     def __init__(self, names: Iterable[str], now_s: float, silence_limit_s: float) -> None:
         self._children = {name: _Child(now_s, max(silence_limit_s, FIRST_MESSAGE_LIMIT_S)) for name in names}
@@ -62,10 +61,10 @@ class Generation:
         self.failed_child = ""
         self.is_fatal = False
         self.reason = ""
-        """Why it failed, finished or is to be followed by another, in words for the log."""
+        """Why it failed, finished or is restarting, for the log."""
 
     def heard(self, name: str, word: ControlMessage, text: str, now_s: float) -> None:
-        """A message came from a child that has not ended."""
+        """Handles a control message from a running child."""
         child = self._children[name]
         child.heard_s = now_s
         child.busy_s = 0.0
@@ -96,7 +95,7 @@ class Generation:
                 raise AssertionError("unexpected stop message from a child")
 
     def ended(self, name: str, exit_status: int | None) -> None:
-        """A child is gone: `exit_status` is its exit code, or minus the number of the signal that killed it."""
+        """A child exited. `exit_status` is its exit code, or the negated number of the signal that killed it."""
         error = self._children[name].last_error
         if exit_status is None:
             how = "is gone"
@@ -118,18 +117,18 @@ class Generation:
                 self.fail(name, f"no heartbeat for {child.limit_s + int(child.busy_s):g} s")
 
     def next_check_s(self) -> float | None:
-        """When silence would next be too long; None while all are in long operations."""
+        """The next heartbeat deadline; None while all children are in long operations."""
         due = [child.deadline_s for child in self._children.values() if not child.long_operation]
         return min(due) if due else None
 
     def fail(self, name: str, reason: str) -> None:
-        """A child is of no use; the first reason counts."""
+        """Marks a child as failed. The first reason is retained."""
         if self.state in (GenerationState.STARTING, GenerationState.READY):
             self.state, self.failed_child, self.reason = GenerationState.FAILED, name, reason
 
 
 class Restarts:
-    """When the next generation begins after one has ended, or that there is none."""
+    """The restart backoff, which also decides when to give up."""
 
     def __init__(self) -> None:
         self._unready = 0
@@ -144,7 +143,7 @@ class Restarts:
         return min(wait_s, READY_BACK_OFF_S) if was_ready else wait_s
 
     def after_request(self, lived_s: float) -> float:
-        """Seconds to wait before the generation that one of the last has asked for."""
+        """Seconds to wait before a restart that a child requested."""
         self._unready = 0
         return self._back_off_s(lived_s)
 

@@ -1,8 +1,8 @@
-"""The listening sockets of a member, bound before its processes start and kept open over their generations.
+"""A member's listening sockets, which the supervisor binds at startup and keeps open across restarts.
 
-They are bound first, so that a port in use ends the start early. Those for clients listen once the member knows who it
-is; those for other members once raft serves them: founders ask each other whether the cluster is there already
-(`node/start/bootstrap.py`), and a connection that is refused says sooner that it is not than one that nobody answers.
+They are bound first, so that a port conflict fails early. Client sockets listen once the identity is known, peer
+sockets only once raft serves them: bootstrapping members probe each other (`node/start/bootstrap.py`), and a refused
+connection fails faster than an unanswered one.
 """
 
 import errno
@@ -18,14 +18,14 @@ from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.urls import Url
 
 _Address = tuple[str, int]
-"""Host and port as the kernel has them; of a unix socket its path and 0."""
+"""The bound host and port, or a Unix socket's path and 0."""
 
 BACKLOG: Final = 4096
-"""Connections that wait while no process takes them; the kernel cuts it to net.core.somaxconn."""
+"""The listen backlog; the kernel caps it at net.core.somaxconn."""
 
 
 def wanted(config: Config) -> list[tuple[Url, ListenerKind]]:
-    """What is to be bound: each URL with what it serves (behaviour HT22-HT24)."""
+    """The URLs to bind, each with its listener kind (HT22-HT24)."""
     clients = ListenerKind.GRPC if config.listen_client_http_urls else ListenerKind.ALL
     return [
         *((url, ListenerKind.PEERS) for url in config.listen_peer_urls),
@@ -36,8 +36,8 @@ def wanted(config: Config) -> list[tuple[Url, ListenerKind]]:
 
 
 def bind(places: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[Listener]:
-    """Bind all; where an http and an https URL for clients name one place, they share its socket. Raises ListenFailed,
-    with nothing left open."""
+    """Binds all URLs. An http and an https client URL with the same address share a socket. Raises ListenFailed, with
+    nothing left open."""
     listeners: list[Listener] = []
     taken: list[_Address] = []
     ipv6_ports = {url.address[1] for url, _ in places if not url.is_unix and ":" in url.address[0]}
@@ -61,7 +61,7 @@ def bind(places: Sequence[tuple[Url, ListenerKind]], reuse_port: bool) -> list[L
 
 
 def listen(listeners: Sequence[Listener]) -> None:
-    """Let clients' connections come. Raises ListenFailed if another process was faster; the sockets stay open."""
+    """Listens on the client sockets. Raises ListenFailed if another process took the port; the sockets stay open."""
     for listener in listeners:
         if listener.serves is ListenerKind.PEERS:
             continue
@@ -96,7 +96,7 @@ def _address(sock: socket.socket) -> _Address:
 
 
 def _overlap(one: _Address, other: _Address) -> bool:
-    """Whether the kernel would not let both listen: the unspecified addresses take connections to all others."""
+    """Whether two addresses conflict. A wildcard address overlaps all others."""
     hosts = {one[0], other[0]}
     if one[1] != other[1]:
         return False
@@ -112,7 +112,7 @@ def _bind_tcp(url: Url, reuse_port: bool, ipv6_ports: set[str]) -> socket.socket
 
 
 def _literal(host: str) -> str:
-    """`localhost` is 127.0.0.1, as where the reference listens."""
+    """`localhost` means 127.0.0.1, as in etcd."""
     return "127.0.0.1" if host == "localhost" else host
 
 

@@ -1,8 +1,7 @@
-"""The run directory: where the sockets between the processes of one generation lie.
+"""The run directory, which holds the sockets between the processes of one generation.
 
-It lies in the data directory, which is there as long as the member can live, and elsewhere only if that takes no
-sockets or is full. `member/run` is a link to the one in use, so that whoever holds the data directory's lock can remove
-what a killed member left behind.
+It is inside the data directory, which exists as long as the member does, unless that is full or does not support
+sockets. `member/run` links to it, so that the next lock holder can clean up after a killed member.
 """
 
 import errno
@@ -15,7 +14,7 @@ from kvorum.runtime.socket_dir import PREFIX, SocketDir, make_socket_dir, shared
 
 
 def make_run_dir(data_dir: str, environ: Mapping[str, str] = os.environ) -> SocketDir:
-    """Make a directory of a new name, and remove the one that the data directory still links to. Raises OSError."""
+    """Creates a uniquely named directory and removes the previously linked one. Raises OSError."""
     member = Path(data_dir) / "member"
     link = member / "run"
     _remove_linked(link)
@@ -23,7 +22,8 @@ def make_run_dir(data_dir: str, environ: Mapping[str, str] = os.environ) -> Sock
     try:
         link.symlink_to(run_dir.path.name if run_dir.path.parent == member.absolute() else run_dir.path)
     except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a full disk ends nothing; what a kill leaves may stay
+        # a full disk is not fatal; a kill may then leak the directory
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             run_dir.remove()
             raise
     return run_dir
@@ -43,7 +43,7 @@ def _remove_linked(link: Path) -> None:
         return
     try:
         own = path.lstat().st_uid == os.geteuid()
-    except OSError:  # gone with its place, or out of reach: it was made by another user, or for another
+    except OSError:  # already gone, or inaccessible because it belongs to another user
         own = False
     if own and path.name.startswith(PREFIX):
         shutil.rmtree(path, ignore_errors=True)

@@ -1,6 +1,6 @@
-"""The supervisor: starts a member's processes, watches them, and ends or restarts them together.
+"""The supervisor: starts and monitors a member's processes, and stops or restarts them together.
 
-The rules are in `kvorum.node.processes.generation`; here are the processes, sockets and signals.
+This module handles processes, sockets and signals; the policy is in `generation.py`.
 """
 
 import gc
@@ -38,7 +38,7 @@ ENTRIES: Final[Mapping[Role, str]] = {
     Role.WATCH: "kvorum.node.watch.process:main",
     Role.FRONT: "kvorum.node.front.process:main",
 }
-"""Where each role begins, in the order of starting: the one that takes longest first."""
+"""The entry point of each role, in start order: slowest first."""
 
 CHECK_ENTRY: Final = "kvorum.node.start.initial_check:main"
 STOP_ORDER: Final = (Role.FRONT, Role.RAFT, Role.APPLY, Role.WATCH)
@@ -48,7 +48,7 @@ INCARNATION_BYTES: Final = 6
 
 
 class ExitStatus(NamedTuple):
-    """How the member ended: the signal that stopped it, or an exit code and, if it failed, why."""
+    """How the member stopped: a signal, or an exit code and any error."""
 
     signal: int | None
     code: int = 0
@@ -65,15 +65,14 @@ class _Running:
     activity: Activity
     alive: bool = True
     speaks: bool = True
-    """Its end of the line is open."""
+    """The child's end of the control socket is open."""
 
 
 class Supervisor:
-    """Runs one member.
+    """The supervisor of one member.
 
-    `listeners` are bound and stay open over generations, so that clients queue meanwhile. `on_ready` is called when the
-    first generation serves, `on_stopping` when the member begins to stop. `entries` and the limits are arguments for
-    tests alone.
+    `listeners` stay open across generations, so clients queue during a restart. `on_ready` is called when the first
+    generation serves, `on_stopping` when shutdown begins. Only tests override `entries` and the limits.
     """
 
     def __init__(
@@ -115,11 +114,11 @@ class Supervisor:
         self._awake_s = AwakeClock(time.monotonic)
 
     def run(self) -> ExitStatus:
-        """Run the member until it is stopped or given up. Called once, in the process's main thread.
+        """Runs the member until it stops or fails permanently. Call it once, in the main thread.
 
-        Raises OSError if a run directory cannot be made, and StartFailed if the other members hold other data.
+        Raises OSError if no run directory can be created, and StartFailed if the initial corruption check fails.
         """
-        raise_fd_limit()  # for the fronts: each connection is one
+        raise_fd_limit()  # the fronts need one descriptor per connection
         wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         handlers = {number: signal.signal(number, _noted) for number in STOP_SIGNALS}
         wakeup_before = signal.set_wakeup_fd(wake_w, warn_on_full_buffer=False)
@@ -138,7 +137,7 @@ class Supervisor:
             os.close(wake_w)
 
     def _check_data(self) -> None:
-        """Compare the data with the other members', if there is any and they still count. Raises StartFailed."""
+        """Runs the initial corruption check, if there is data and the peers still apply. Raises StartFailed."""
         config = self._config
         if config.force_new_cluster or not (holds_log(config.wal_path) and holds_database(config.db_path)):
             return
@@ -208,13 +207,13 @@ class Supervisor:
         for role, index in places:
             try:
                 self._start_child(role, index, self._entries[role], run_dir, incarnation)
-            except OSError as error:  # no process or memory to be had just now
+            except OSError as error:  # temporarily out of processes or memory
                 generation.fail(_name(role, index), f"cannot be started: {error}")
                 break
         return generation
 
     def _start_child(self, role: Role, index: int, entry: str, run_dir: SocketDir | None, incarnation: int) -> None:
-        """Start a process and watch it; without a run directory it speaks to no other. Raises OSError."""
+        """Starts and monitors a child. Without a run directory it has no links. Raises OSError."""
         _load(entry)
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
@@ -257,7 +256,7 @@ class Supervisor:
                 return ()
 
     def _watch(self, generation: Generation, number: int) -> bool:
-        """Watch until the generation fails or is to stop; whether it was ready meanwhile."""
+        """Monitors the generation until it fails or must stop; returns whether it became ready."""
         was_ready = False
         activities = {child.name: child.activity for child in self._children}
         while self._signal is None and generation.state in (GenerationState.STARTING, GenerationState.READY):
@@ -285,18 +284,18 @@ class Supervisor:
             self._log.info(msg, traffic=str(listener.serves), address=where)
         if not self._served:
             self._served = True
-            # done, and no order to drop the members that are added from now on
+            # a restart must not drop members added later
             self._config = replace(self._config, force_new_cluster=False)
             self._on_ready()
 
     def _turn(self, generation: Generation, timeout_s: float) -> None:
-        """One wait: take signals, messages and ends in."""
+        """Polls once for signals, messages and child exits."""
         timeout_ms = max(0, int(timeout_s * 1000) + 1)
         ready = {fd for fd, _ in self._poll.poll(timeout_ms)}
         if self._signal_fd in ready:
             self._take_signals()
         for child in self._children:
-            # Messages first: a child's last error comes before its end, and one that spoke is not silent.
+            # Messages first: a child's last error precedes its exit, and any message counts as a heartbeat.
             if child.speaks and child.line.fileno() in ready:
                 self._read_line(child, generation)
         for child in self._children:
@@ -314,7 +313,7 @@ class Supervisor:
                 return
             except ConnectionError:
                 packet = b""
-            if not packet:  # the child's end is closed; its sentinel tells of its end
+            if not packet:  # the child closed its socket; its sentinel reports the exit
                 self._unregister_line(child)
                 return
             word, text = decode(packet)
@@ -331,7 +330,7 @@ class Supervisor:
                 self._log.info("received signal; shutting down", signal=signal.Signals(number).name)
 
     def _wait_for_signal(self, wait_s: float) -> bool:
-        """Wait between two generations; whether the member is to stop instead."""
+        """Waits between generations; returns whether a stop was requested."""
         until_s = time.monotonic() + wait_s
         while self._signal is None and (left_s := until_s - time.monotonic()) > 0:
             if self._poll.poll(int(left_s * 1000) + 1):
@@ -394,13 +393,13 @@ class Supervisor:
 
 
 def _load(entry: str) -> None:
-    """Loads what a child runs, so that it finds it in its copy of this process, and those of later generations, too.
+    """Imports a child's code so that all its forks inherit it.
 
-    Just before it starts, for then it begins while the next one's is loaded. What is there is never garbage: were it
-    looked at as such, now and then, each look would write to its memory, and end that it is shared.
+    Called just before the fork, so that one child starts while the next one's code loads. The loaded objects are
+    excluded from garbage collection, which would write to their pages and defeat copy-on-write sharing.
     """
     gc.disable()
-    with suppress(Exception):  # the child meets it again, and tells it
+    with suppress(Exception):  # the child hits the same error and reports it
         importlib.import_module(entry.partition(":")[0])
     gc.freeze()
     gc.enable()
@@ -423,8 +422,8 @@ def _tell_stop(line: socket.socket) -> None:
     try:
         line.send(encode(ControlMessage.STOP))
     except OSError:
-        return  # its end is closed or full of unread words: the limit of the stop takes care of it
+        return  # the socket is closed or full; the stop timeout covers this
 
 
 def _noted(_number: int, _frame: object) -> None:
-    """A Python handler must stand for the wake-up file descriptor to hear of a signal."""
+    """The wakeup descriptor only receives signals that have a Python handler."""

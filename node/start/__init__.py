@@ -1,0 +1,1 @@
+"""Member startup: cluster bootstrap, joining, discovery and the initial corruption check."""

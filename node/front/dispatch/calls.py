@@ -1,8 +1,7 @@
-"""The calls a front has under way: what it sent to raft and apply, and where each answer goes.
+"""Tracks a front's requests in flight to raft and apply, and routes each response to its caller.
 
-A turn of the loop gathers requests into one batch for raft and one for apply; `flush` sends both. An answer names the
-request's sequence, and goes to the sink that asked: a connection of the wire, a stream handler, or the JSON gateway,
-all of which have the same two methods.
+Requests are collected into one batch for raft and one for apply. A response carries the request's sequence number and
+goes to its sink: a gRPC connection, a stream handler or the JSON gateway.
 """
 
 from __future__ import annotations
@@ -55,10 +54,10 @@ MAX_PROPOSALS: Final = 20_000
 MAX_PROPOSAL_BYTES: Final = 64 << 20
 MAX_READS: Final = 100_000
 MAX_CHANGES: Final = 100
-"""Bounds on what is under way between this front, raft and apply; beyond them a call is refused at once."""
+"""Limits on requests in flight to raft and apply; further calls are rejected immediately."""
 
 BATCH_BYTES: Final = 1 << 20
-"""A batch for raft is closed at this size, since a log entry should stay below it."""
+"""A proposal batch is closed at this size, the target limit of a log entry."""
 
 
 UNTIMED: Final = frozenset(
@@ -68,41 +67,41 @@ UNTIMED: Final = frozenset(
         Op.MOVE_LEADER,
     }
 )
-"""Work that may rightly take longer than the request timeout, and ends with the client's deadline; questions to the
-leader, whose time is kept elsewhere; the wait for a new leader, which raft ends with an error of its own (MA25)."""
+"""Exempt from the request timeout: long work bounded by the client's deadline, lease queries (which have their own
+timer), and leadership transfers, which raft times out (MA25)."""
 
 
 class Sink(Protocol):
-    """Where the answer to a call goes; `token` is whatever the sink gave with the call (a stream id)."""
+    """The receiver of a call's response. `token` identifies the call within the sink, such as a stream ID."""
 
     def reply(self, token: int, message: bytes, /) -> object:
         """The call succeeded."""
 
     def fail(self, token: int, code: int, text: str, /) -> object:
-        """The call ended with a gRPC status."""
+        """The call failed with a gRPC status."""
 
 
 class PartSink(Sink, Protocol):
-    """A sink whose call may be answered in several parts, of which `reply` gets the last."""
+    """A Sink for streamed responses; `reply` receives the last message."""
 
     def part(self, token: int, message: bytes, /) -> object:
-        """One more message, and others will follow."""
+        """Receives a message other than the last."""
 
 
 Send = Callable[[int, int, bytes], None]
 
 
 def never_slow() -> SlowCallLog:
-    """For a front that has no log."""
+    """A slow call log that logs nothing."""
     return SlowCallLog(SlowLog(lambda _message, **_fields: None, inf))
 
 
 class PendingCalls:
-    """Requests on their way, by sequence.
+    """The table of requests in flight, by sequence number.
 
-    `send(process, kind, payload)` hands a batch to a link; `call_soon` and `call_later` are the loop's.
-    `flush` writes what was answered, as the caller of `on_replies` does afterwards anyway.
-    `late(sent_at)` is what a request sent then, and not answered within the request timeout, ends with (P12).
+    `send(process, kind, payload)` writes a batch to a link; `call_soon` and `call_later` come from the event loop.
+    `flush` writes pending responses, as the caller of `on_replies` also does. `late(sent_at)` returns the error for a
+    request that timed out (P12).
     """
 
     def __init__(
@@ -132,7 +131,7 @@ class PendingCalls:
         self._late = late
         self.slow_calls = slow_calls or never_slow()
         self.with_users = False
-        """Whether users are on, so that it matters who calls. Apply tells it before it answers what changed it."""
+        """Whether authentication is enabled. Apply reports a change before responding to its request."""
         self._users_told = False
         self.leader_reads = LeaseForwarder(
             self,
@@ -150,46 +149,46 @@ class PendingCalls:
         self._reads_pace = Batcher(
             self._send_reads, call_soon, call_later, give_way, LEAST_READS, lambda: self._has_peers and is_cpu_short()
         )
-        self._proposals_at = self._reads_at = 0.0  # when the first of those came that have gathered
+        self._proposals_at = self._reads_at = 0.0  # arrival time of each pending batch's first request
         self._waiting: dict[int, Call] = {}  # the oldest first
         self._large = LargeReplies(ReplyBudget(call_later, now), self._resend)
-        self._none_slow_before = 0.0  # no call under way is slow until then
+        self._none_slow_before = 0.0  # no call in flight can be slow before this time
         self._records: list[bytes] = []
         self._records_bytes = 0
-        self._others: list[int] = []  # the ops of those records that are no puts
+        self._others: list[int] = []  # the ops of the records other than puts
         self.request_s = Histograms("etcd_server_request_duration_seconds")
         self._put_s = self.request_s.of(REQUEST_TYPES[PUT], "true")
         self._next_proposal = 1
         self._reads: list[bytes] = []
         self._next_read = FIRST_READ_SEQUENCE
-        self._changes: dict[int, float] = {}  # sent at, by sequence; answered in any order
+        self._changes: dict[int, float] = {}  # sequence -> send time; responses arrive in any order
         self._next_change = FIRST_CHANGE_SEQUENCE
-        # what is under way, oldest first: (sent at, first sequence, sequence after the last, bytes, `_others`)
+        # Batches in flight, oldest first: (send time, first sequence, end sequence, bytes, `_others`).
         self._sent_proposals: deque[tuple[float, int, int, int, list[int]]] = deque()
         self._sent_reads: deque[tuple[float, int, int]] = deque()
-        # batches of proposals of which a later one was answered first: raft may have lost them
+        # Proposal batches overtaken by a later one; raft may have lost them.
         self._overtaken: deque[tuple[float, int, int]] = deque()
         self._sent_bytes = 0
         self.failed = 0
-        """Proposals that were refused or never answered in time."""
+        """Proposals that were rejected or timed out."""
 
     @property
     def waiting(self) -> int:
-        """How many calls are under way."""
+        """The number of calls in flight."""
         return len(self._waiting)
 
     @property
     def proposal_bytes(self) -> int:
-        """Bytes of the proposals under way."""
+        """The size of the proposals in flight."""
         return self._sent_bytes + self._records_bytes
 
     @property
     def waiting_proposals(self) -> int:
-        """How many proposals were sent and not yet followed by an answered one (for metrics)."""
+        """The number of proposals sent after the last completed one, for metrics."""
         return self._next_proposal - self._sent_proposals[0][1] if self._sent_proposals else len(self._records)
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        """Logs and executes a checked request of `user` (`pack_user`; empty: nobody); the sink gets its answer."""
+        """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
         if user and user[0] == REFUSED:
             _fail_refused(sink, token, user)
             return
@@ -209,7 +208,7 @@ class PendingCalls:
             self._proposals_at = self.now()
             records = self._records
             gathered_bytes = 0
-        if op is not PUT:  # one object: to compare their numbers would take 0.03 us of every put
+        if op is not PUT:  # identity check: comparing values would add 0.03 us to every put
             self._others.append(op)
         if user:
             record = RECORD.pack(len(user) + size, op, AUTHENTICATED, len(user)) + user + body
@@ -224,7 +223,7 @@ class PendingCalls:
             self._send_proposals()
 
     def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
-        """As `propose`, in a batch of its own, which is taken when others are refused (P5)."""
+        """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
         if user and user[0] == REFUSED:
             _fail_refused(sink, token, user)
             return
@@ -244,12 +243,12 @@ class PendingCalls:
 
     @property
     def oldest_proposal_s(self) -> float | None:
-        """When the oldest proposal was sent that waits for its answer."""
+        """The send time of the oldest pending proposal."""
         sent = [batch[0][0] for batch in (self._overtaken, self._sent_proposals) if batch]
         return min(sent) if sent else None
 
     def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        """Asks apply for something that needs no log, on behalf of `user`; the sink gets the answer."""
+        """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
         if len(self._waiting) >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
@@ -294,9 +293,9 @@ class PendingCalls:
             self._reads_pace.set(self._reads_at, is_lone=False)
 
     def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
-        """Asks raft for a change of the members or of the leader, at once; the sink gets its answer.
+        """Sends raft a membership change or leadership transfer immediately. The sink gets the response.
 
-        These are few, and raft looks into each of them, so each is a batch of its own.
+        Each is a separate batch, because they are rare and raft inspects each one.
         """
         if len(self._changes) >= MAX_CHANGES:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
@@ -311,16 +310,16 @@ class PendingCalls:
         self._send(Process.RAFT, Kind.CHANGES, batch)
 
     def expect(self, sequence: int, sink: Sink, token: int) -> None:
-        """The sink gets the answer that names `sequence`, which is none of this class's own."""
+        """Routes the response to an externally assigned `sequence` to the sink."""
         self._waiting[sequence] = (sink, token, False, b"", self.now())
 
     def forget(self, sequence: int) -> None:
-        """No answer that names `sequence` is expected any more."""
+        """Cancels an `expect`."""
         self._waiting.pop(sequence, None)
 
     def _send_reads(self) -> None:
         reads = self._reads
-        if not reads:  # they left since
+        if not reads:  # already sent
             return
         self._reads = []
         self._sent_reads.append((self._reads_at, self._next_read, self._next_read + len(reads)))
@@ -330,7 +329,7 @@ class PendingCalls:
 
     def _send_proposals(self, flags: int = 0) -> None:
         records = self._records
-        if not records:  # they left since
+        if not records:  # already sent
             return
         self._records = []
         first = self._next_proposal
@@ -344,7 +343,7 @@ class PendingCalls:
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
 
     def on_replies(self, data: bytes) -> None:
-        """A frame of replies; the caller flushes the wire's connections afterwards, once."""
+        """Handles a frame of replies. The caller then flushes the client connections once."""
         now = self.now()
         slow = self._slow(now) if now > self._none_slow_before else None
         waiting = self._waiting
@@ -360,7 +359,7 @@ class PendingCalls:
             at += length
             if code == 0:
                 call = waiting.pop(sequence, None)
-                if call is not None:  # else it timed out here, and its answer comes too late
+                if call is not None:  # otherwise it has already timed out
                     if length <= COUNTED_BYTES:
                         call[0].reply(call[1], body)
                     else:
@@ -370,10 +369,10 @@ class PendingCalls:
                 if sequence == USERS_SEQUENCE:
                     self._users_told = True
                     self.with_users = body != b"\0"
-                elif call is not None and not body:  # executed; the answer may take its time (C7)
+                elif call is not None and not body:  # applied; the response may take long (C7)
                     waiting[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:
-                    call[0].part(call[1], body)  # only PartSinks ask for such
+                    call[0].part(call[1], body)  # only PartSinks get streamed responses
                 continue
             else:
                 call = waiting.pop(sequence, None)
@@ -387,7 +386,7 @@ class PendingCalls:
                 last_read = sequence
             else:
                 self._changes.pop(sequence, None)
-        if not waiting:  # then the client need not wait for what follows
+        if not waiting:  # respond before the bookkeeping below
             self._flush()
         if last_proposal:
             sent = self._sent_proposals
@@ -424,8 +423,8 @@ class PendingCalls:
         self._reads_pace.set_least(LEAST_READS if is_alone else 0)
 
     def on_serving(self, with_users: bool) -> None:
-        """Whether users were on when apply began to serve. What it tells among its replies comes another way: that is
-        as new or newer, whichever arrives first."""
+        """Sets the initial authentication state. A value received among apply's replies is at least as recent,
+        whichever arrives first."""
         if not self._users_told:
             self.with_users = with_users
 
@@ -436,7 +435,7 @@ class PendingCalls:
         if call is None:
             return
         piece = memoryview(data)[HEADER_BYTES + PIECE.size :]
-        if not at:  # it is on its way, and may take its time
+        if not at:  # the reply has started, so the timeout no longer applies
             self._waiting[sequence] = (call[0], call[1], False, *call[3:])
         if at + len(piece) == size:
             del self._waiting[sequence]
@@ -447,7 +446,7 @@ class PendingCalls:
         self._large.release_ended(self._waiting)
 
     def _observe(self, took_s: float, count: int, others: list[int]) -> None:
-        """So many proposals were answered together. What the answers say is no matter here."""
+        """Records the latency of proposals that completed together, whatever their results."""
         if others:
             for op in set(others):
                 self.request_s.of(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
@@ -455,9 +454,9 @@ class PendingCalls:
             self._put_s.observe(took_s, count - len(others))
 
     def _slow(self, now: float) -> dict[int, Call]:
-        """Calls that have taken too long by now, by sequence: the oldest, as many as the log takes.
+        """The oldest slow calls by sequence, up to the log's rate limit.
 
-        Calls wait in the order in which they came. So while nothing is slow the oldest tells when the next look is due.
+        Calls are in arrival order, so while none is slow the oldest determines the next check.
         """
         limit_s = self.slow_calls.limit_s
         found: dict[int, Call] = {}
@@ -467,12 +466,12 @@ class PendingCalls:
                 self._none_slow_before = call[4] + limit_s
                 break
             found[sequence] = call
-        if found:  # and any frame may end one
+        if found:  # any frame may complete one
             self._none_slow_before = 0.0
         return found
 
     def _tell_ended(self, slow: dict[int, Call], data: bytes, now: float) -> None:
-        """Tells of those calls that the replies in `data` have ended."""
+        """Logs the slow calls that the replies in `data` complete."""
         ended = slow.keys() - self._waiting.keys()
         at = HEADER_BYTES
         while ended and at < len(data):
@@ -484,11 +483,9 @@ class PendingCalls:
             at += length
 
     def _tell(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:
-        """A slow call has ended, with an error if `reply` is empty. Of a large one it is the end alone."""
+        """Logs a slow call. `reply` is empty for an error, and only the tail for a large reply."""
         sink, _, _, record, began_s = call
-        method = (
-            METHODS.get(record[OP_AT]) if record else None
-        )  # without: a question to the leader, or the member's own
+        method = METHODS.get(record[OP_AT]) if record else None  # no record: a forwarded or internal request
         if method is not None:
             head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
             body = record[head.size + head.unpack_from(record)[3] :]
@@ -496,7 +493,7 @@ class PendingCalls:
             self.slow_calls.ended(sink, method, now - began_s, stats)
 
     def expire(self) -> None:
-        """Ends calls that waited longer than the request timeout: their outcome is unknown (P12)."""
+        """Fails the calls that exceeded the request timeout; their outcome is unknown (P12)."""
         before = self.now() - self._timeout_s
         while self._sent_proposals and self._sent_proposals[0][0] < before:
             sent_at, first, after, size, _ = self._sent_proposals.popleft()
@@ -522,7 +519,7 @@ class PendingCalls:
         return timed and record[OP_AT] not in UNTIMED
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
-        """The member stops: everything that still waits ends with `status`."""
+        """Fails all pending calls at shutdown."""
         self._changes.clear()
         self._large.fail_deferred(status)
         self.leader_reads.end_all(status)
@@ -541,5 +538,5 @@ class PendingCalls:
 
 
 def _fail_refused(sink: Sink, token: int, user: bytes) -> None:
-    """A call whose token was no good ends with what is wrong with that."""
+    """Fails a call with the error of its invalid token."""
     sink.fail(token, USER.unpack_from(user)[1], user[USER.size :].decode())

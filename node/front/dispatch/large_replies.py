@@ -1,6 +1,6 @@
-"""Large replies to reads: they wait for the reply budget, and arrive from apply in pieces, so that others pass between.
+"""Large read replies in the front: they wait for the reply budget and arrive in chunks, interleaved with others.
 
-The wire takes the pieces as they come. Other sinks (the JSON gateway, a client that wants gzip) get them joined.
+gRPC connections forward each chunk on arrival. Other sinks (the JSON gateway, gzip clients) get the joined reply.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from kvorum.wire.calls import CANCELLED_TEXT
 from kvorum.wire.reply_budget import ReplyBudget, connection_of, is_gone
 
 Call = tuple[Any, int, bool, bytes, float]
-"""Sink, token, whether the request timeout applies (but see `calls.UNTIMED`), the packed record, when it came."""
+"""Sink, token, whether the request timeout applies (see also `calls.UNTIMED`), packed record, arrival time."""
 
 
 class LargeReplies:
-    """`resend(call)` sends a read to apply again, not deferrable, and returns its new sequence."""
+    """The front's large reads. `resend(call)` resubmits a read as non-deferrable and returns its new sequence."""
 
     def __init__(self, budget: ReplyBudget, resend: Callable[[Call], int]) -> None:
         self._budget = budget
@@ -31,7 +31,7 @@ class LargeReplies:
         """The reads that hold a slot of the budget, by sequence."""
 
     def on_reply(self, sequence: int, call: Call, reply: bytes) -> None:
-        """A reply that came whole, but is large enough to count."""
+        """Handles an unchunked reply that is large enough to count against the budget."""
         sink, token, _, record, _ = call
         is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
         if not is_deferrable:
@@ -67,7 +67,7 @@ class LargeReplies:
             self._budget.release(_client(sink))
 
     def fail_deferred(self, status: Status) -> None:
-        """The member stops."""
+        """Fails the deferred reads at shutdown."""
         deferred, self._deferred = self._deferred, {}
         for sink, token, *_ in deferred.values():
             sink.fail(token, *status)

@@ -1,8 +1,8 @@
-"""Questions about leases: wherever they come in, the leader's apply process answers them, since it keeps the time.
+"""Routes lease keep-alives and TTL queries from a front to the leader's apply process, which tracks expiry.
 
-A front whose member leads asks its own apply. Otherwise raft carries the question to the leader and the answer back; it
-may lose either, so what is not answered is asked again, and at once when another member leads. Without a leader the
-question waits for one. Asking twice does no harm: a renewal renews again.
+On the leader they go to the local apply. Elsewhere raft forwards request and response and may lose either, so a request
+is retried periodically, and immediately on a leader change. Without a leader it waits. Retries are safe because
+renewals are idempotent.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
 MAX_ASKS: Final = 20_000
-"""Questions under way; beyond it one is refused at once."""
+"""Limit on requests in flight; further ones are rejected immediately."""
 
 NOBODY: Final = 0
 
 REPEAT_S: Final = 1.0
-"""A question that was forwarded is sent again after this."""
+"""Retry interval for forwarded requests."""
 
 
 class _Ask:
@@ -44,9 +44,9 @@ class _Ask:
 
 
 class LeaseForwarder:
-    """The questions of a front, by number; a sink of `PendingCalls` for their answers, with the number for a token.
+    """A front's pending lease queries, and the Sink for their responses, with the request number as token.
 
-    `header` is the front's own FORWARD header; `now` and `timeout_s` are the calls'.
+    `header` is the front's FORWARD header; `now` and `timeout_s` are those of `PendingCalls`.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class LeaseForwarder:
         self._now = now
         self._timeout_s = timeout_s
         self._leader = 0
-        self._asks: dict[int, _Ask] = {}  # the oldest first, and so by deadline
+        self._asks: dict[int, _Ask] = {}  # oldest first, so ordered by deadline
         self._next = 0
         self._records: list[bytes] = []
 
@@ -76,9 +76,9 @@ class LeaseForwarder:
         return len(self._asks)
 
     def ask(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        """Asks the leader on behalf of `user`; the sink gets the answer.
+        """Queries the leader on behalf of `user`. The sink gets the response.
 
-        It fails with `no leader` or `request timed out` when none comes in time, as there was a leader or not (L12).
+        A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
         if len(self._asks) >= MAX_ASKS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
@@ -90,7 +90,7 @@ class LeaseForwarder:
         self._route(number, ask, now)
 
     def on_leader(self, leader: int) -> None:
-        """Another member leads, or none is known to (0)."""
+        """Handles a leader change (0: no leader)."""
         self._leader = leader
         if leader:
             now = self._now()
@@ -99,7 +99,7 @@ class LeaseForwarder:
                     self._route(number, ask, now)
 
     def expire(self) -> None:
-        """Ends what waited too long, and asks again for what is overdue."""
+        """Fails timed-out requests and retries overdue ones."""
         now = self._now()
         late: list[int] = []
         for number, ask in self._asks.items():
@@ -109,16 +109,16 @@ class LeaseForwarder:
         self._end(late, errors.TIMEOUT if self._leader else errors.NO_LEADER)
         if self._leader:
             for number, ask in list(self._asks.items()):
-                # this member's own apply answers whatever it is asked
+                # The local apply always responds, so it needs no retry.
                 if ask.sent_to == NOBODY or (ask.sent_to != self._member_id and now - ask.sent_at >= REPEAT_S):
                     self._route(number, ask, now)
 
     def end_all(self, status: Status) -> None:
-        """Ends all questions."""
+        """Fails all pending requests."""
         self._end(list(self._asks), status)
 
     def reply(self, number: int, message: bytes) -> None:
-        """The answer to a question."""
+        """See Sink."""
         ask = self._asks.pop(number, None)
         if ask is not None:
             self._calls.forget(FIRST_FORWARD_SEQUENCE + number)
@@ -126,14 +126,14 @@ class LeaseForwarder:
             self._time(ask)
 
     def fail(self, number: int, code: int, text: str) -> None:
-        """A question failed, or was asked where it cannot be answered."""
+        """The request failed, or reached a member that is not the leader."""
         if code != ELSEWHERE:
             self._end([number], Status(code, text))
         elif number in self._asks:
-            self._asks[number].sent_to = NOBODY  # until another leader is known, or the clock turns
+            self._asks[number].sent_to = NOBODY  # retried at the next leader change or tick
 
     def _route(self, number: int, ask: _Ask, now: float) -> None:
-        """Sends a question to the leader, if there is one."""
+        """Sends a request to the leader, if there is one."""
         ask.sent_to = self._leader
         if not self._leader:
             return
@@ -148,7 +148,7 @@ class LeaseForwarder:
         self._records.append(pack_read(ask.op, sequence, ask.body, ask.flags, ask.user))
 
     def _flush(self) -> None:
-        """Sends what this turn of the loop gathered."""
+        """Sends the requests collected in this loop iteration."""
         records = self._records
         self._records = []
         self._send(Process.RAFT, Kind.FORWARDS, self._header + b"".join(records))
@@ -162,7 +162,7 @@ class LeaseForwarder:
                 self._time(ask)
 
     def _time(self, ask: _Ask) -> None:
-        """A question has ended; keep-alives belong to a stream, which has no time of its own."""
+        """Times a completed request. Keep-alives belong to a stream and are not timed."""
         if ask.op == Op.LEASE_TIME_TO_LIVE:
             took_s = self._now() - ask.until + self._timeout_s
             self._calls.slow_calls.ended(ask.sink, METHODS[ask.op], took_s)

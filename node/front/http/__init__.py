@@ -1,0 +1,1 @@
+"""The front's HTTP endpoints: health, metrics, version, and their access rules."""

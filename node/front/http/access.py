@@ -1,4 +1,4 @@
-"""Who may use the HTTP side of the client port: the CORS headers and the whitelist of host names (J28-J30)."""
+"""HTTP access control on the client port: CORS and the Host header whitelist (J28-J30)."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ class Access:
     """The rules of --cors and --host-whitelist. Empty, or with `*`, each allows everything."""
 
     def __init__(self, *, cors: Collection[str] = (), hosts: Collection[str] = (), tls: bool = False) -> None:
-        """`tls` says that the listener is one with TLS: there the host is not looked at."""
+        """`tls`: the listener uses TLS, so the Host header is not checked."""
         self._origins = None if not cors or ANY in cors else frozenset(cors)
         self._hosts = None if tls or not hosts or ANY in hosts else frozenset(hosts)
 
     def admit(self, exchange: Exchange) -> Request | None:
-        """The request, with the CORS headers its replies carry; None when it has been answered here already."""
+        """Returns the request with its CORS response headers, or None if a response was already sent."""
         if self._hosts is not None:
             host = host_name(field_value(exchange.headers, b"host") or "")
             if host not in self._hosts:
@@ -65,7 +65,7 @@ def _may_write(request: Request) -> bool:
 
 
 def host_name(host: str) -> str:
-    """A Host header without its port; brackets of an IPv6 address go with the port."""
+    """Strips the port from a Host header, and with it the brackets of an IPv6 address."""
     if host.startswith("["):
         address, closed, port = host[1:].partition("]")
         return address if closed and port.startswith(":") else host

@@ -1,7 +1,7 @@
-"""The page /metrics: the figures of all processes of a member as families of the Prometheus client library.
+"""Renders a member's /metrics endpoint from the metrics of all its processes, with the Prometheus client library.
 
-Imported at the first scrape, in the side thread: the library takes 3.5 MiB and 20 ms that a member nobody scrapes need
-not pay, and writing the page (700 samples, 6 ms on an idle core) would hold the loop up.
+Imported at the first scrape, in a background thread: the library costs 3.5 MiB and 20 ms, and rendering (700 samples, 6
+ms on an idle core) would block the event loop.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from kvorum.telemetry.prometheus import page_of
 BARE_COUNTERS: Final = tuple(
     [name for name, series in SERIES.items() if series.type is SeriesType.COUNTER and not name.endswith("_total")]
 )
-"""Counters whose names lack `_total`, as dashboards know them. The library puts it to the head of every counter's
-family: `_family` names their samples, and `render` mends their HELP and TYPE lines."""
+"""Counters that etcd names without `_total`. The library appends that suffix to every counter, so `_family` names their
+samples and `render` corrects their HELP and TYPE lines."""
 
 _BARE_HEAD: Final = re.compile(f"^(# (?:HELP|TYPE) (?:{'|'.join(BARE_COUNTERS)}))_total ".encode(), re.MULTILINE)
 
 
 class MemberCollector(Collector):
-    """One family per series that has a figure; a series without one is left out: a zero would look like a reset."""
+    """A collector with one family per reported series. Others are omitted, because a zero would look like a reset."""
 
     def __init__(self, figures: MetricValues) -> None:
         assert figures.keys() <= SERIES.keys(), f"figures without a series: {figures.keys() - SERIES.keys()}"
@@ -47,10 +47,7 @@ class MemberCollector(Collector):
 
 
 def render(by_process: Mapping[int, MetricValues], asked: Iterable[int], member: MetricValues) -> bytes:
-    """The page in the text format 0.0.4.
-
-    `by_process` has what was gathered; of `asked` those that are missing did not answer in time.
-    """
+    """Renders Prometheus text format 0.0.4. Processes in `asked` but not in `by_process` did not respond in time."""
     figures: MetricValues = {
         **member,
         "kvorum_process_up": [[[process_name(process)], int(process in by_process)] for process in asked],

@@ -1,6 +1,6 @@
-"""Is this member well? The checks behind /health, /livez and /readyz (HT1-HT13).
+"""The member's health, liveness and readiness checks behind /health, /livez and /readyz (HT1-HT13).
 
-Every check ends in a callback, in this turn of the loop or a later one; one that stays silent ends by its time limit.
+Every check completes through a callback, possibly synchronously, or times out.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.timers import CallLater, Timer
 
 Outcome = str | None
-"""None when the check passed, else why it did not."""
+"""None if the check passed, otherwise the reason."""
 
 Done = Callable[[Outcome], None]
 
 
 class MemberProbes(Protocol):
-    """What the checks ask of the member."""
+    """The member state that the health checks query."""
 
     def range(self, serializable: bool, done: Done) -> None:
-        """Reads one key, and tells the error's text if that fails."""
+        """Reads one key and reports the error text on failure."""
 
     def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
-        """The types of the alarms that are active, or None when they cannot be told."""
+        """Reports the active alarm types, or None if they are unavailable."""
 
     def storage(self, done: Callable[[str, str], None]) -> None:
         """Reports the store's damage, and any current error of the store or the WAL; each is empty if there is none."""
@@ -49,13 +49,13 @@ class Check(StrEnum):
 
 LIVEZ: Final = (Check.SERIALIZABLE_READ,)
 READYZ: Final = (Check.DATA_CORRUPTION, Check.SERIALIZABLE_READ, Check.LINEARIZABLE_READ, Check.NON_LEARNER)
-"""The checks behind each page, in the order of its answer (HT6)."""
+"""The checks of each endpoint, in response order (HT6)."""
 
 TIMED_OUT: Final = errors.TIMEOUT.message
 
 
 class FirstOutcome:
-    """Passes on the first outcome it is told, or a time-out; whatever comes later is dropped."""
+    """A callback wrapper that forwards the first outcome or a timeout, and drops later ones."""
 
     __slots__ = ("_done", "_timed_out", "_timer")
 
@@ -77,7 +77,7 @@ class FirstOutcome:
 
 
 class HealthChecks:
-    """Runs the checks. `limit_s` is how long one may take."""
+    """The health check runner. `limit_s` is the timeout of each check."""
 
     def __init__(self, probes: MemberProbes, call_later: CallLater, limit_s: float) -> None:
         self._probes = probes
@@ -85,7 +85,7 @@ class HealthChecks:
         self._limit_s = limit_s
 
     def health(self, *, excluded_alarms: Collection[str], serializable: bool, done: Done) -> None:
-        """/health: the reason why the member is not well, or None (HT2, HT3)."""
+        """/health: reports why the member is unhealthy, or None (HT2, HT3)."""
         once = FirstOutcome(self._call_later, self._limit_s, done, f"RANGE ERROR:{TIMED_OUT}")
 
         def on_range(error: Outcome) -> None:

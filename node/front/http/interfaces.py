@@ -1,4 +1,4 @@
-"""What the HTTP pages see of the member."""
+"""The interface through which the front's HTTP endpoints query the member."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 States = Mapping[int, Mapping[str, Any]]
-"""By process: what it said of itself. A process that did not answer in time is missing."""
+"""State reports by process. A process that did not respond in time is missing."""
 
 
 class MemberView(Protocol):
@@ -18,10 +18,10 @@ class MemberView(Protocol):
         """MAJOR.MINOR.PATCH, or None while it is not decided."""
 
     def gather(self, done: Callable[[States], None]) -> None:
-        """Asks every process for its state, this one too; `done` gets what came in time, by process."""
+        """Queries the state of every process, including this one; `done` gets the timely responses."""
 
     def processes(self) -> Sequence[int]:
-        """The processes that are asked."""
+        """The processes that `gather` queries."""
 
     def pids(self) -> Sequence[int]:
         """Their process ids, with the supervisor's; may be called from any thread."""

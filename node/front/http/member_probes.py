@@ -1,4 +1,4 @@
-"""What the HTTP pages see of the member: its processes' states, and probes that go the way of a client's read."""
+"""Supplies the front's HTTP endpoints with process states, and with health probes that use the client read path."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).Seria
 
 
 class ProbeSink:
-    """Where the answer to a probe goes."""
+    """The Sink for a probe's response."""
 
     def __init__(self, done: Done) -> None:
         self._done = done
@@ -32,7 +32,7 @@ class ProbeSink:
 
 
 class LocalMemberView:
-    """`MemberView` and `HealthProber` of the pages, over this front's calls and asks."""
+    """The front's implementation of `MemberView` and `MemberProbes`."""
 
     def __init__(self, child: ChildContext, member: Member, states: StateQueries) -> None:
         self.member_id = child.member_id

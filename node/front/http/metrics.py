@@ -1,4 +1,4 @@
-"""The figures that a front gives for the page /metrics: its calls, its clients, and what is one for the member."""
+"""The front's contribution to /metrics: gRPC counters, client counters and member-wide series."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ GRPC_TYPES: Final = {(False, False): "unary", (False, True): "server_stream", (T
 
 
 class RouteCounts(Protocol):
-    """What the wire counts of one method (`kvorum.wire.server_connection.Route`)."""
+    """The gRPC server's counters for one method (`kvorum.wire.server_connection.Route`)."""
 
     @property
     def started(self) -> int:
-        """Calls begun."""
+        """Calls started."""
 
     @property
     def received(self) -> int:
@@ -32,16 +32,16 @@ class RouteCounts(Protocol):
 
     @property
     def ok(self) -> int:
-        """Calls that ended well."""
+        """Successful calls."""
 
     @property
     def failed(self) -> Mapping[int, int]:
-        """Other ends by gRPC code."""
+        """Failed calls by gRPC code."""
 
 
 def grpc_metrics(routes: Mapping[str, RouteCounts]) -> MetricValues:
-    """The grpc_server_* figures of a front, from its server's counts by path. Of the ends of calls those that happened:
-    the page has all, and who asks for figures more often than that has no use for a thousand zeros."""
+    """A front's grpc_server_* metrics. Only status codes that occurred are included: the exporter adds the thousand
+    zeros, which more frequent consumers do not need."""
     started, handled, received, sent = [], [], [], []
     for path, route in routes.items():
         labels = method_labels(path)
@@ -81,12 +81,12 @@ def client_request_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValue
 
 
 def stream_failure_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:
-    """etcd_network_server_stream_failures_total, from (service, way) -> streams."""
+    """etcd_network_server_stream_failures_total, from (service, direction) -> streams."""
     return {"etcd_network_server_stream_failures_total": [[list(labels), count] for labels, count in counts.items()]}
 
 
 def member_figures(*, member_id: int, api_version: str, cluster_version: str | None) -> MetricValues:
-    """The figures that are one for the whole member; `cluster_version` is MAJOR.MINOR, or None when not yet known."""
+    """The member-wide metrics. `cluster_version` is MAJOR.MINOR, or None if not yet known."""
     return {
         "etcd_server_id": [[[f"{member_id:x}"], 1]],
         "kvorum_version": [[[__version__], 1]],

@@ -1,6 +1,6 @@
-"""The process_* and os_fd_* series of a member, from what the Prometheus client library reads of each process.
+"""A member's process_* and os_fd_* metrics, aggregated over its processes.
 
-Imported with the library, when a page first needs it: see metrics_page.
+Imported on first use, together with the Prometheus client library: see `exporter.py`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from kvorum.telemetry.prometheus import TolerantProcessCollector
 
 SUMMED: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes")
 READ: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})
-"""What is read of each process."""
+"""The series read from each process."""
 
 
 def figures_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
-    """The figures of all processes of a member; of those that are gone there are none.
+    """Aggregates the metrics of these processes, skipping any that have exited.
 
-    CPU and memory add up. File descriptors do not, since each process has a limit of its own: they are those of the
-    process that is nearest to it.
+    CPU and memory are summed. File descriptor limits are per process, so the process closest to its limit is reported.
     """
     processes = [figures for pid in sorted(set(pids)) if (figures := _read(pid, proc))]
     if not processes:
@@ -38,7 +37,7 @@ def figures_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
 
 
 def _read(pid: int, proc: str) -> dict[str, float]:
-    """The series of one process; empty when it is gone, also when that happens between two of its files."""
+    """The series of one process; empty if it has exited, even during the read."""
     families = TolerantProcessCollector(pid=partial(int, pid), proc=proc, registry=None).collect()
     figures = {sample.name: sample.value for family in families for sample in family.samples}
     return figures if figures.keys() >= READ else {}

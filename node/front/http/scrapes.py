@@ -1,4 +1,4 @@
-"""Requests for /metrics: they ask the member's processes, and the page is written beside the loop (HT16)."""
+"""Serves /metrics scrapes in the front: queries the member's processes and renders in a thread (HT16)."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from kvorum.wire.exchange import Request
 
 CONTENT_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf-8")
 
-GZIP_LEVEL: Final = 1  # a page of 120 KiB: 6 KiB in 0.3 ms; level 9 takes ten times that and saves 1 KiB
+GZIP_LEVEL: Final = 1  # 120 KiB shrink to 6 KiB in 0.3 ms; level 9 takes ten times as long and saves 1 KiB
 
 _ZERO_WEIGHT: Final = re.compile(r"q\s*=\s*0(\.0*)?")
 
 
 class Scrapes:
-    """The scrapes under way.
+    """The queue of pending scrapes.
 
-    One page is made at a time, for all who had asked when its gathering began: so nobody gets figures older than his
-    request, and a hundred scrapers cost what two do.
+    One response is rendered at a time and shared by all requests that arrived before its collection started. So no
+    scraper gets stale values, and a hundred scrapers cost as much as two.
     """
 
     def __init__(self, member: MemberView, own_figures: Callable[[], MetricValues], run_in_thread: RunInThread) -> None:
-        """`own_figures` gives what only this process knows and does not add up over processes."""
+        """`own_figures` returns the metrics that only this process has and that are not summed."""
         self._member = member
         self._own_figures = own_figures
         self._run_in_thread = run_in_thread
@@ -37,7 +37,7 @@ class Scrapes:
         self._busy = False
 
     def add(self, request: Request) -> None:
-        """Answers the request, now or later."""
+        """Queues a scrape."""
         self._waiting.append(request)
         if not self._busy:
             self._begin()
@@ -62,7 +62,7 @@ class Scrapes:
         zipped = [takes_gzip(request.header(b"accept-encoding") or "") for request in requests]
 
         def work() -> tuple[bytes, bytes]:
-            # here, for the sake of members that nobody scrapes: see metrics_page
+            # Imported lazily: see exporter.py.
             from kvorum.node.front.http.exporter import render
             from kvorum.node.front.http.process_metrics import figures_of
 

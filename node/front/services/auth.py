@@ -1,6 +1,6 @@
-"""The Auth service, but for Authenticate (`login.py`): the log changes users and roles, and apply tells of them.
+"""The front's Auth service: user and role management (RBAC), and login.
 
-Authenticate: a password for a token (A6 to A8).
+Changes go through the Raft log and queries go to apply. Authenticate exchanges a password for a token (A6 to A8).
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ READ: Final[dict[str, tuple[Any, Op, int]]] = {
 
 
 def _cost_of(text: str) -> int:
-    """Of a hash in base64; 0 for what is none: apply says what is wrong with that."""
+    """The bcrypt cost of a base64 hash; 0 if it is invalid, which apply reports."""
     try:
         return cost_of(b64decode(text, validate=True))
     except ValueError:
@@ -69,10 +69,10 @@ def _cost_of(text: str) -> int:
 
 
 class PasswordHasher(Protocol):
-    """Where passwords are hashed (`PasswordQueue`)."""
+    """The part of `PasswordQueue` that hashes passwords."""
 
     max_cost: int
-    """Of the hashes that they are compared with."""
+    """The highest bcrypt cost that logins accept."""
 
     def hash(self, password: str, done: Callable[[str | Status], None]) -> None:
         """Gives `done` the hash as text."""
@@ -109,7 +109,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
         return handle
 
     def hashed(request: Any, op: Op, sink: Sink, token: int, caller: Caller) -> None:
-        """Logs a request with the hash of its password in the place of the password (A51)."""
+        """Proposes a request with its password replaced by the hash (A51)."""
 
         def on_hash(found: str | Status) -> None:
             if isinstance(found, Status):
@@ -119,7 +119,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
                 request.password = ""
                 propose(op, sink, token, caller, request.SerializeToString())
 
-        # root alone may keep the members busy with hashing
+        # Only root may spend the member's CPU on hashing.
         hash_it = partial(passwords.hash, request.password, on_hash)
         if_allowed(member, caller, Op.IS_ROOT, sink, token, hash_it)
 
@@ -147,7 +147,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
         elif (cost := _cost_of(request.hashedPassword)) > passwords.max_cost:
             text = f"auth: hashedPassword has cost {cost}, above the maximum of {passwords.max_cost}"
             sink.fail(token, errors.Code.INVALID_ARGUMENT, text)
-        else:  # a hash may come ready-made, or none at all (A52, A53)
+        else:  # the client may supply a hash, or no password (A52, A53)
             propose(Op.USER_CHANGE_PASSWORD, sink, token, caller, message)
 
     methods = {
@@ -160,7 +160,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
 
 
 class Authenticator:
-    """Logs users in. An unknown user takes as long as a wrong password."""
+    """The Authenticate service. An unknown user takes as long to reject as a wrong password."""
 
     def __init__(self, calls: PendingCalls, tokens: Tokens, passwords: PasswordQueue) -> None:
         self.calls = calls
@@ -168,7 +168,7 @@ class Authenticator:
         self.passwords = passwords
 
     def authenticate(self, sink: Any, token: int, _caller: Caller, message: bytes) -> None:
-        """The handler; who calls does not matter."""
+        """Handles Authenticate, which any caller may use."""
         try:
             request = AuthenticateRequest.FromString(message)
         except DecodeError as error:
@@ -180,7 +180,7 @@ class Authenticator:
 
 
 class Login:
-    """One login under way."""
+    """A login in progress."""
 
     def __init__(
         self, logins: Authenticator, request: AuthenticateRequest, done: Callable[[bytes | Status], None]
@@ -194,7 +194,7 @@ class Login:
         self._hash = b""
 
     def on_hash(self, found: bytes | Status) -> None:
-        """Apply says what hash the password must have; an empty one is that of nobody."""
+        """Receives the user's password hash from apply; empty for an unknown user."""
         if isinstance(found, Status):
             self._done(found)
         elif not self._gone:
@@ -202,7 +202,7 @@ class Login:
             self._leave = self._logins.passwords.check(self._request.password, self._hash, self._on_checked)
 
     def give_up(self) -> None:
-        """The client has gone: its place in the line of passwords is free."""
+        """Cancels the queued password check because the client has disconnected."""
         self._gone = True
         if self._leave is not None:
             self._leave()

@@ -1,4 +1,4 @@
-"""The Cluster service: checks what a change of members names, chooses the new member's id, and asks raft for it."""
+"""The front's Cluster service: validates membership changes, assigns new member IDs and submits them to raft."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> 
     def updated(request: MemberUpdateRequest) -> MemberChange:
         try:
             urls = peer_urls(request.peerURLs)
-        except ApiError:  # whether there is such a member comes first; with good URLs the log tells
+        except ApiError:  # "member not found" takes precedence; with valid URLs, apply checks that
             if request.ID in member.members:
                 raise
             raise ApiError(errors.MEMBER_NOT_FOUND) from None

@@ -1,6 +1,6 @@
-"""grpc.health.v1.Health: the whole server, named by the empty service, is SERVING (G15).
+"""The front's gRPC health service (grpc.health.v1). The empty service name stands for the server (G15).
 
-With the feature gate `StopGRPCServiceOnDefrag` it is not while the store is defragmented (MA19).
+It reports SERVING, except during defragmentation with the feature gate `StopGRPCServiceOnDefrag` (MA19).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ WATCH = "/grpc.health.v1.Health/Watch"
 
 
 class Health:
-    """What the service says, and to whom it will say a change."""
+    """The serving status and its watchers."""
 
     def __init__(self) -> None:
         self.state = SERVING
         self.watches: dict[HealthWatch, None] = {}
 
     def set_serving(self, serves: bool) -> None:
-        """From now on the server does, or does not, want calls."""
+        """Updates the serving status."""
         state = SERVING if serves else NOT_SERVING
         if state != self.state:
             self.state = state
@@ -58,7 +58,7 @@ def unary(health: Health) -> dict[str, GuardedHandler]:
 
 
 class HealthWatch:
-    """One Watch call: says the state at once, and then each change."""
+    """One Health.Watch stream: sends the current status, then each change."""
 
     def __init__(self, member: Member, health: Health, stream: Any) -> None:
         self._member = member
@@ -70,7 +70,7 @@ class HealthWatch:
 
     def on_message(self, message: bytes) -> None:
         if self._asked or self._ended:
-            return  # the wire refuses a second message of a server-streaming call
+            return  # the transport rejects a second request message
         self._asked = True
         try:
             request = HealthCheckRequest.FromString(message)
@@ -84,7 +84,7 @@ class HealthWatch:
             self._health.watches[self] = None
 
     def say(self, state: bytes) -> None:
-        """The state is another."""
+        """Sends a new status."""
         self._stream.send(state)
 
     def on_half_close(self) -> None:

@@ -1,4 +1,4 @@
-"""The KV service: checks what needs no state, and sends the request on as the bytes that came."""
+"""The front's KV service: runs stateless validation and forwards the request bytes unchanged."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class RangeStreamCall:
 
     def on_message(self, message: bytes) -> None:
         if self._asked or self._ended:
-            return  # the wire refuses a second message of a server-streaming call
+            return  # the transport rejects a second request message
         self._asked = True
         try:
             request = RangeRequest.FromString(message)
@@ -110,11 +110,11 @@ def handlers(member: Member) -> dict[str, Handler]:
     limits = member.limits
 
     def range_(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        # apply parses and checks it, and finds out whether it needs a read index: a read needs no second look here
+        # Not parsed here: apply validates it and decides whether it needs a read index.
         calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
 
     def logged(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
-        """A method whose checked request is logged as it came."""
+        """A handler that validates a request and proposes it unchanged."""
 
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             try:
@@ -161,14 +161,14 @@ def handlers(member: Member) -> dict[str, Handler]:
 
 
 def unary(member: Member) -> dict[str, GuardedHandler]:
-    """The same behind the guard."""
+    """The handlers, wrapped in the admission checks."""
     guards = {path: guarded(member, handler) for path, handler in handlers(member).items()}
     guards[methods.RANGE] = guarded(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
     return guards
 
 
 def is_serializable(message: bytes) -> bool:
-    """Whether a RangeRequest asks for what this member has. One that does not parse is refused as such."""
+    """Whether a RangeRequest is serializable. A malformed one is left to fail with its parse error."""
     try:
         return RangeRequest.FromString(message).serializable
     except DecodeError:
@@ -187,7 +187,7 @@ def range_stream(member: Member) -> Callable[[Any, AnyHead], RangeStreamCall]:
 
 
 def parse_error(message_type: Any, message: bytes) -> Status | None:
-    """What a message that does not parse is refused with, or None."""
+    """The error for a malformed message, or None."""
     try:
         message_type.FromString(message)
     except DecodeError as error:

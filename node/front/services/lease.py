@@ -1,4 +1,4 @@
-"""The Lease service. Grants and revokes are logged; the rest goes to the apply process, which keeps the time."""
+"""The front's Lease service. Grant and revoke go through the Raft log, other requests to the apply process."""
 
 from __future__ import annotations
 
@@ -37,17 +37,16 @@ from kvorum.wire.routes import CancelReason
 MAX_TTL_S: Final = 9_000_000_000
 
 QUESTION_BYTES: Final = 16
-"""A lease's id and a flag take no more."""
+"""Upper bound on the size of a lease ID and a flag."""
 
 MAX_PENDING_KEEP_ALIVES: Final = 1024
-"""Keep-alives of one stream that wait for their answer; beyond that the stream is not read."""
+"""Pending keep-alives per stream; at this limit the stream is no longer read."""
 
 
 def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, Handler]:
-    """The unary methods of etcdserverpb.Lease by path, for calls that have passed the guard.
+    """The unary methods of etcdserverpb.Lease by path, for admitted calls.
 
-    `random_id` draws 63 random bits for a lease's id. `revokes_first`: leases can be revoked also when other writes are
-    refused.
+    `random_id` returns 63 random bits for a lease ID. `revokes_first` gives revocations priority under overload.
     """
     calls = member.calls
     revoke = calls.propose_urgently if revokes_first else calls.propose
@@ -61,7 +60,7 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
         if request.TTL > MAX_TTL_S:
             sink.fail(token, *errors.LEASE_TTL_TOO_LARGE)
             return
-        # whatever is chosen is chosen here and logged, so that every member and every replay does the same
+        # The ID is chosen here and logged, so that applying the entry is deterministic.
         while request.ID == 0:
             request.ID = random_id()
         if request.TTL < member.limits.min_lease_ttl_s:
@@ -75,7 +74,7 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
                 sink.fail(token, *status)
             elif op is Op.LEASE_REVOKE:
                 revoke(sink, token, op, message, caller.user)
-            elif op is Op.LEASE_TIME_TO_LIVE:  # at the leader, once it has applied what was written anywhere before
+            elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
                 question = known_fields(message_type, message)
                 calls.leader_reads.ask(sink, token, op, question, LINEARIZABLE, caller.user)
             else:
@@ -92,13 +91,13 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
 
 
 def unary(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, GuardedHandler]:
-    """The same behind the guard."""
+    """The handlers, wrapped in the admission checks."""
     behind = handlers(member, random_id, revokes_first=revokes_first)
     return {path: guarded(member, handler) for path, handler in behind.items()}
 
 
 def known_fields(message_type: Any, message: bytes) -> bytes:
-    """A question as it travels to other members: a client may have put anything into it that nobody reads."""
+    """Strips unknown fields, of any size, before a request is forwarded to the leader."""
     if len(message) <= QUESTION_BYTES:
         return message
     question = message_type.FromString(message)
@@ -109,9 +108,9 @@ def known_fields(message_type: Any, message: bytes) -> bytes:
 
 
 class KeepAliveStream:
-    """One LeaseKeepAlive stream: an answer per request, in the order of the requests (L7).
+    """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
-    Apply may hold one answer back (a lease whose revoke is under way), so later ones wait for it here.
+    Apply may delay a response while a revocation is in flight, so later ones are buffered here.
     """
 
     def __init__(self, member: Member, stream: Any) -> None:
@@ -162,14 +161,14 @@ class KeepAliveStream:
         self._send()
 
     def reply(self, token: int, message: bytes) -> None:
-        """Apply answered the request `token`."""
+        """Apply responded to the request `token`."""
         if self._ended:
             return
         self._answers[token - self._first_token] = message
         self._send()
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """A keep-alive failed: that ends the stream."""
+        """A failed keep-alive closes the stream."""
         self._end(code, text)
 
     def _send(self) -> None:

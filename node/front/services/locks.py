@@ -1,8 +1,7 @@
-"""The Lock and Election services: the recipes of `kvorum/client/recipes/protocol.py`, carried out at this member.
+"""The front's Lock and Election services, which run the recipes of `kvorum/client/recipes/protocol.py`.
 
-What a recipe wants of keys and leases goes through the member's own services, with the caller's rights (A31). What it
-waits for are watches on a stream that no client sees. So a call that waits costs what a watch of one client costs, and
-ends as one does when the member stops.
+A recipe's KV and lease requests go through the member's own services with the caller's permissions (A31). It waits on
+an internal watch stream, so a blocked call costs as much as a client's watch and fails like one at shutdown.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
     DeleteRangeRequest: (methods.DELETE_RANGE, DeleteRangeResponse),
     LeaseGrantRequest: (methods.LEASE_GRANT, LeaseGrantResponse),
 }
-"""What recipes ask: the method and its reply."""
+"""Recipe request type -> its method and response type."""
 
 RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
     methods.LOCK: (LockRequest, lambda asked: protocol.lock(asked.name, asked.lease)),
@@ -54,7 +53,7 @@ RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
     methods.RESIGN: (ResignRequest, lambda asked: protocol.resign(_leader(asked))),
     methods.LEADER: (LeaderRequest, lambda asked: protocol.leader_of(asked.name)),
 }
-"""The unary methods: their request, and what answers it."""
+"""Unary method -> its request type and recipe."""
 
 
 def _leader(asked: Any) -> Any:
@@ -62,24 +61,24 @@ def _leader(asked: Any) -> Any:
 
 
 class WaitingSink(Sink, Protocol):
-    """A sink that says when nobody waits for its answer any more."""
+    """A Sink that reports when its call is abandoned."""
 
     def when_gone(self, token: int, gone: Callable[[], None], /) -> None:
-        """Calls `gone()` if the call ends before it is answered: canceled, past its deadline, or lost."""
+        """Calls `gone()` if the call is cancelled, times out or is disconnected before its response."""
 
 
 class RecipeCaller(Protocol):
-    """Whoever began a recipe."""
+    """The receiver of a recipe's responses."""
 
     def tell(self, message: bytes, /) -> bool:
-        """One reply. False: the recipe goes on when `RecipeRun.go_on` is called."""
+        """Sends one response. False pauses the recipe until `RecipeRun.go_on`."""
 
     def ended(self, status: Status | None, /) -> None:
-        """The recipe has ended, perhaps with an error."""
+        """The recipe has finished, possibly with an error."""
 
 
 class RecipeRun:
-    """A recipe under way, which wants one thing at a time. It is the sink of the requests that the recipe makes."""
+    """A running recipe, with one operation in flight at a time. It is the Sink of the recipe's requests."""
 
     def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeCaller) -> None:
         self._locks = locks
@@ -92,17 +91,17 @@ class RecipeRun:
         self._given_up = False
 
     def begin(self) -> None:
-        """Asks for the first thing."""
+        """Starts the first operation."""
         self._next(None)
 
     def go_on(self) -> None:
-        """The listener takes something again."""
+        """Resumes once the caller is writable again."""
         if self._held:
             self._held = False
             self._next(None)
 
     def give_up(self, status: Status = errors.CANCELED) -> None:
-        """Nobody listens any more: tidies up. A request under way is awaited first."""
+        """Aborts the recipe and cleans up, after any request in flight completes."""
         self._given_up = True
         if self._wait is not None:
             self._wait.leave()
@@ -111,24 +110,24 @@ class RecipeRun:
             self._held = False
             self._next(None, ApiError(status))
 
-    # answers
+    # responses
 
     def reply(self, _token: int, message: bytes) -> None:
         """See Sink."""
         self._next(self._reply.FromString(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """See Sink. What fails within a recipe has no code of its own, but for the ends of calls (LE10)."""
+        """See Sink. Errors inside a recipe lose their status code, except those that terminate the call (LE10)."""
         kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED)
         self._next(None, ApiError(Status(code if kept else Code.UNKNOWN, text)))
 
     def on_event(self, reply: WatchResponse) -> None:
-        """The wait is over."""
+        """The awaited event has arrived."""
         self._wait = None
         self._next(reply)
 
     def on_lost(self, status: Status) -> None:
-        """The wait was ended."""
+        """The watch was closed."""
         self._wait = None
         self._next(None, ApiError(status))
 
@@ -151,7 +150,7 @@ class RecipeRun:
         else:
             self._ask(want, is_cleanup=error is not None)
         finally:
-            del error  # its traceback names this frame, and nobody collects cycles here
+            del error  # its traceback refers to this frame, and cycles are not collected here
 
     def _ask(self, want: Any, is_cleanup: bool) -> None:
         if not isinstance(want, NextEvent):
@@ -169,7 +168,7 @@ class RecipeRun:
 
 
 class EventWait:
-    """The stream of a recipe's watches, which takes one event. See ReplyStream."""
+    """An internal ReplyStream for a recipe's watches that waits for one event."""
 
     writable = True
 
@@ -184,13 +183,13 @@ class EventWait:
             stream.on_message(WatchRequest(create_request=create).SerializeToString())
 
     def leave(self) -> None:
-        """Ends the watches; nothing more is heard of them."""
+        """Cancels the watches; no more callbacks follow."""
         stream, self._stream, self._run = self._stream, None, None
         if stream is not None:
             stream.on_cancel(None)
 
     def send(self, message: bytes) -> None:
-        """The answer to a create, an event, or the news that what was wanted is compacted."""
+        """Receives a create response, an event or a compaction notice."""
         run = self._run
         reply = WatchResponse.FromString(message)
         if run is None or not (reply.events or reply.canceled):
@@ -203,12 +202,12 @@ class EventWait:
         run.on_event(reply)
 
     def send_framed(self, framed: bytes, _messages: int = 1) -> None:
-        """The same with the prefix of gRPC; only the first event counts."""
+        """As `send`, with gRPC framing. Only the first event counts."""
         _, size = grpc.unpack_prefix(framed, 0)
         self.send(framed[grpc.PREFIX_SIZE : grpc.PREFIX_SIZE + size])
 
     def end(self, code: int, text: str) -> None:
-        """The member ends its watches."""
+        """The member closed the stream."""
         run, self._run, self._stream = self._run, None, None
         if run is not None:
             run.on_lost(Status(code, text))
@@ -221,7 +220,7 @@ class EventWait:
 
 
 class UnaryResponder:
-    """The listener of a unary call."""
+    """The RecipeCaller of a unary call."""
 
     __slots__ = ("_sink", "_token")
 
@@ -230,18 +229,18 @@ class UnaryResponder:
         self._token = token
 
     def tell(self, message: bytes) -> bool:
-        """See Listener."""
+        """See RecipeCaller."""
         self._sink.reply(self._token, message)
         return True
 
     def ended(self, status: Status | None) -> None:
-        """See Listener. A call that has gone is past hearing it."""
+        """See RecipeCaller. An abandoned call gets no response."""
         if status is not None:
             self._sink.fail(self._token, *status)
 
 
 class Observation:
-    """One Observe call; the wire's handler for it."""
+    """The stream handler of one Observe call."""
 
     def __init__(self, locks: LockService, stream: ReplyStream, caller: Caller) -> None:
         self._locks = locks
@@ -253,7 +252,7 @@ class Observation:
         locks.member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
-        """The only request: the wire refuses a second one."""
+        """Handles the request; the transport rejects a second one."""
         if self._over or self._asked:
             return
         try:
@@ -275,11 +274,11 @@ class Observation:
             self.ended(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
 
     def on_cancel(self, _reason: object) -> None:
-        """The client has ended the stream, or is gone."""
+        """The client cancelled the stream or disconnected."""
         self._leave(errors.CANCELED)
 
     def on_writable(self) -> None:
-        """The client takes something again."""
+        """The stream is writable again."""
         if self._run is not None:
             self._run.go_on()
 
@@ -288,12 +287,12 @@ class Observation:
         self.ended(status)
 
     def tell(self, message: bytes) -> bool:
-        """See Listener."""
+        """See RecipeCaller."""
         self._stream.send(message)
         return self._stream.writable
 
     def ended(self, status: Status | None) -> None:
-        """See Listener. An observation ends by an error alone."""
+        """See RecipeCaller. Observe finishes only with an error."""
         assert status is not None
         if not self._over:
             self._leave(status)
@@ -308,7 +307,7 @@ class Observation:
 
 
 class LockService:
-    """Both services. `random_id` draws 63 random bits for a lease's id."""
+    """The Lock and Election services. `random_id` returns 63 random bits for a lease ID."""
 
     def __init__(self, member: Member, watches: WatchService, random_id: Callable[[], int]) -> None:
         self.member = member
@@ -333,6 +332,6 @@ class LockService:
         return handle
 
     def observe(self, stream: Any, head: AnyHead) -> Observation | None:
-        """The wire's opener for /v3electionpb.Election/Observe."""
+        """Opens a /v3electionpb.Election/Observe stream."""
         caller = admitted(self.member, stream, head)
         return None if caller is None else Observation(self, stream, caller)

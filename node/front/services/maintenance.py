@@ -1,6 +1,6 @@
-"""The Maintenance service.
+"""The front's Maintenance service: status, alarms, hashes, defragmentation, leadership transfer and downgrade.
 
-Maintenance.Downgrade: reads the version that is asked for, then asks apply or the log (MA26 to MA32).
+The streaming Snapshot method is in `snapshots.py`.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 UNKNOWN_ALARM_ACTION: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: unknown alarm action")
-"""The reference has no answer to this (its member dies of it), so the text is ours."""
+"""kvorum's own error: etcd crashes on this request."""
 
 UNKNOWN_METHOD: Final = Status(Code.UNKNOWN, "etcdserver: unknown method")
 
 VERSION: Final = re.compile(
     r"(0*[0-9]{1,18})\.(0*[0-9]{1,18})(?:\.0*[0-9]{1,18}(?:-[0-9A-Za-z.-]*)?(?:\+[0-9A-Za-z.-]*)?)?"
 )
-"""A semantic version, whose patch and all that follows it may be left out."""
+"""A semantic version; the patch number and what follows it are optional."""
 
 
 def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
-    """The unary methods by path; those not named here are unknown to the wire."""
+    """The unary methods of etcdserverpb.Maintenance by path."""
     calls = member.calls
 
     def read(message_type: Any, op: Op) -> Handler:
@@ -136,13 +136,13 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
 
 
 def read_target(version: str) -> str | None:
-    """The version as the cluster counts versions, MAJOR.MINOR.0; None when it is none."""
+    """Normalizes a version to MAJOR.MINOR.0; None if it is invalid."""
     match = VERSION.fullmatch(version)
     return f"{match[1].lstrip('0') or 0}.{match[2].lstrip('0') or 0}.0" if match else None
 
 
 def downgrade_handler(member: Member) -> Handler:
-    """Answers one call."""
+    """Downgrade: apply serves VALIDATE, while ENABLE and CANCEL go through the Raft log (MA26 to MA32)."""
 
     def downgrade(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:

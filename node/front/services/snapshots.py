@@ -1,6 +1,6 @@
-"""Maintenance.Snapshot: apply has a file written, and the front streams it as the client takes it (MA20 to MA23).
+"""Maintenance.Snapshot in the front: streams a backup file from apply, with flow control (MA20 to MA23).
 
-The file loses its name as soon as it is open, so nothing is left behind, whoever goes away and whenever.
+The file is unlinked as soon as it is open, so no disconnect or crash leaves it behind.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from kvorum.runtime.side_thread import RunInThread
 
 MAX_SNAPSHOTS: Final = 16
-"""Under way at the same time; each may keep a copy of the store on the disk for as long as its client likes."""
+"""Limit on concurrent snapshots; each can pin a copy of the store on disk for as long as its client likes."""
 
 BLOB_BYTES: Final = 32 << 10
 PIECE_BYTES: Final = 8 * BLOB_BYTES
-"""What is read at a time, beside the loop."""
+"""Size of each read, done in a thread."""
 
 
 def free_apart(file: int) -> None:
-    """Closes a file that has no name any more. The last to do so frees it, and waits for what the disk still writes of
-    it: up to half a second for a GiB, in which no other call and no work beside the loop shall stand still."""
+    """Closes an unlinked file in a separate thread. The last close frees it and waits for writeback, up to 0.5 s per
+    GiB, which must not block other calls or background work."""
     Thread(target=os.close, args=(file,), name="free", daemon=True).start()
 
 
 class Snapshots:
-    """The snapshots that clients of this front are getting. `ask` sends apply the payload of a BACKUP_ASK."""
+    """This front's Snapshot calls in progress. `ask` sends apply a BACKUP_ASK payload."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class Snapshots:
         return call
 
     def ask(self, call: SnapshotCall) -> None:
-        """The call's `begin` or `fail` will be called, also when it has ended by then."""
+        """Requests a file. The call's `begin` or `fail` follows, even if the call has closed by then."""
         self.in_flight += 1
         self._asked += 1
         self._waiting[self._asked] = call
@@ -86,7 +86,7 @@ class Snapshots:
 
 
 class SnapshotCall:
-    """One call: a single request, then the file in parts, and its checksum in a message of its own."""
+    """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
     def __init__(self, service: Snapshots, stream: Any, caller: Caller) -> None:
         self._service = service
@@ -101,7 +101,7 @@ class SnapshotCall:
 
     def on_message(self, message: bytes) -> None:
         if self._asked or self._ended:
-            return  # the wire refuses a second message of a server-streaming call
+            return  # the transport rejects a second request message
         try:
             SnapshotRequest.FromString(message)
         except DecodeError as error:
@@ -136,7 +136,7 @@ class SnapshotCall:
         self._end(*status)
 
     def begin(self, path: str) -> None:
-        """The file is there, and now this call's."""
+        """Takes ownership of the file and starts streaming."""
         try:
             self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:  # too many files are open
@@ -151,7 +151,7 @@ class SnapshotCall:
             self._go_on()
 
     def fail(self, text: str) -> None:
-        """No file could be made."""
+        """The file could not be created."""
         self._service.in_flight -= 1
         self._end(Code.UNKNOWN, text)
 
@@ -181,7 +181,7 @@ class SnapshotCall:
             self._stream.end(code, text)
 
     def _forget(self) -> None:
-        """Nothing more is said."""
+        """Releases the call; nothing more is sent."""
         self._ended = True
         self._service.member.streams.pop(self, None)
         self._service.member.leader_streams.pop(self, None)

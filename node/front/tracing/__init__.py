@@ -1,0 +1,1 @@
+"""OpenTelemetry tracing of client requests in the front."""

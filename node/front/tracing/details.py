@@ -1,4 +1,4 @@
-"""What a span says of a request for keys or leases, under the reference's names (behaviour HT28)."""
+"""OpenTelemetry span names and attributes for KV, lease and watch requests, matching etcd's (HT28)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Detail(NamedTuple):
     say: Callable[[Any], Attributes]
 
     def attributes(self, message: bytes) -> Attributes | None:
-        """Those of a packed request; None for bytes that are none."""
+        """The attributes of a serialized request; None if it is malformed."""
         try:
             return self.say(self.kind.FromString(message))
         except DecodeError:
@@ -93,7 +93,7 @@ def _op_key(operation: RequestOp) -> bytes:
 
 
 def _first_lease(operations: Iterable[RequestOp]) -> int:
-    """That of the first put; -1 without one."""
+    """The lease of the first put; -1 if there is no put."""
     return next((one.request_put.lease for one in operations if one.HasField("request_put")), -1)
 
 
@@ -110,7 +110,7 @@ def _lease_revoke(request: LeaseRevokeRequest) -> Attributes:
 
 
 def watch_attributes(request: WatchCreateRequest) -> Attributes:
-    """Of one watch among those of a stream."""
+    """The attributes of one watch."""
     return {
         "key": _key(request.key),
         "range_end": _key(request.range_end),

@@ -1,8 +1,7 @@
-"""Traces of calls by OpenTelemetry (--enable-distributed-tracing; behaviour HT28).
+"""OpenTelemetry tracing of gRPC calls in the front (--enable-distributed-tracing, HT28).
 
-A call has a span named after its method, within the trace that its caller's `traceparent` names, and in that one which
-says what was asked for. Only calls that are recorded pay for it: the others get past after a look at their headers, and
-without the flag nothing of this is there.
+Each call gets a span named after its method, under the caller's `traceparent`, and a child span with request details.
+Unsampled calls pay only for a header check, and without the flag this module is not loaded.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from kvorum.wire.routes import StreamHandler
 PER_MILLION: Final = 1_000_000
 
 LAST_WORDS_S: Final = 1.0
-"""How long a member that stops waits for the collector to take the last spans."""
+"""How long shutdown waits to export the remaining spans."""
 
 FAULTS: Final = frozenset(
     (
@@ -49,16 +48,16 @@ FAULTS: Final = frozenset(
         *(Code.INTERNAL, Code.UNAVAILABLE, Code.DATA_LOSS),
     )
 )
-"""Codes by which a call failed at the server. Of others the caller is the cause, and the span shows no error."""
+"""Status codes that indicate a server error. Others are client errors and do not mark the span as failed."""
 
 LOG_AGAIN_S: Final = 60.0
-"""Between two lines about a collector that takes nothing."""
+"""Minimum interval between warnings about failed exports."""
 
 StreamOpener = Callable[[Any, Any], Any]
 
 
 def exporter(settings: Tracing, log: Logger) -> SpanExporter:
-    """What sends spans to the collector. Its libraries' complaints go to the member's log."""
+    """The span exporter. Its libraries' warnings go to the member's log."""
     complaints = logging.getLogger("opentelemetry")
     complaints.propagate = False
     complaints.handlers = [_Complaints(log)]
@@ -72,7 +71,7 @@ class _Complaints(logging.Handler):
         self._said_s = -LOG_AGAIN_S
 
     def emit(self, record: logging.LogRecord) -> None:
-        """See Handler. One line stands for all: each batch that cannot be sent has several."""
+        """See Handler. Rate-limited, because each failed batch produces several records."""
         now_s = time.monotonic()
         if now_s - self._said_s >= LOG_AGAIN_S:
             self._said_s = now_s
@@ -80,14 +79,14 @@ class _Complaints(logging.Handler):
 
 
 class Traces:
-    """Makes handlers that leave spans. `chance` draws a number from 0 to 1."""
+    """The tracer that wraps handlers in spans. `chance` returns a random number from 0 to 1."""
 
     def __init__(self, settings: Tracing, exporter: SpanExporter, chance: Callable[[], float] = random.random) -> None:
         about = {"service.name": settings.service_name}
         if settings.instance_id:
             about["service.instance.id"] = settings.instance_id
         self._provider = TracerProvider(
-            # What is drawn here is recorded; of what a caller has begun, the caller has decided.
+            # Root spans are sampled before they are created; others follow the caller's decision.
             sampler=ParentBased(root=ALWAYS_ON),
             resource=Resource.create(about),
             shutdown_on_exit=False,
@@ -99,7 +98,7 @@ class Traces:
         self._chance = chance
 
     async def close(self) -> None:
-        """Send what is left, if somebody takes it soon."""
+        """Flushes the remaining spans, with a short timeout."""
         loop, sent = asyncio.get_running_loop(), asyncio.Event()
 
         def shut_down() -> None:
@@ -107,17 +106,17 @@ class Traces:
             with suppress(RuntimeError):  # it took too long, and the loop is closed
                 loop.call_soon_threadsafe(sent.set)
 
-        # Not by an executor, whose end the loop would await.
+        # Not in an executor, which the event loop would wait for.
         threading.Thread(target=shut_down, name="last spans", daemon=True).start()
         with suppress(TimeoutError):
             await asyncio.wait_for(sent.wait(), LAST_WORDS_S)
 
     def unary(self, handlers: Mapping[str, GuardedHandler]) -> dict[str, GuardedHandler]:
-        """The handlers by path, which leave spans now."""
+        """Wraps unary handlers in spans."""
         return {path: self._unary(path, handler) for path, handler in handlers.items()}
 
     def streams(self, openers: Mapping[str, StreamOpener]) -> dict[str, StreamOpener]:
-        """The same for streams: a span lasts as long as its stream."""
+        """Wraps streams in spans that last as long as the stream."""
         return {path: self._stream(path, opener) for path, opener in openers.items()}
 
     def _unary(self, path: str, handler: GuardedHandler) -> GuardedHandler:
@@ -130,7 +129,7 @@ class Traces:
                 return
             attributes = detail.attributes(message) if detail is not None else None
             inner = None
-            if detail is not None and attributes is not None:  # else the handler will say what is wrong with it
+            if detail is not None and attributes is not None:  # otherwise the handler reports the parse error
                 inner = self._inner(call, detail.name, attributes)
 
             def ended(code: int, text: str) -> None:
@@ -164,7 +163,7 @@ class Traces:
         return open_
 
     def _begin(self, path: str, head: AnyHead, source: object) -> Span | None:
-        """A span for a call; None if it is not to be recorded."""
+        """Starts a call's span; None if it is not sampled."""
         metadata = head.metadata
         parent: Context | None = None
         if "traceparent" in metadata:
@@ -183,12 +182,12 @@ class Traces:
         return span
 
     def _inner(self, call: Span, name: str, attributes: Attributes) -> Span:
-        """A span within that of a call."""
+        """Starts a child span."""
         return self._tracer.start_span(name, set_span_in_context(call, Context()), attributes=attributes)
 
 
 def end(call: Span, code: int, text: str = "") -> None:
-    """A call has ended with a gRPC status."""
+    """Ends a call's span with its gRPC status."""
     call.set_attribute("rpc.grpc.status_code", int(code))
     if code in FAULTS:
         call.set_status(Status(StatusCode.ERROR, text))

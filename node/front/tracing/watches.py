@@ -1,4 +1,4 @@
-"""The single watches of a recorded stream: each has a span from its creation to its end (behaviour HT28)."""
+"""OpenTelemetry spans for the individual watches of a traced stream, from creation to cancellation (HT28)."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from kvorum.node.front.tracing.details import Attributes, watch_attributes
 from kvorum.pb.rpc_pb2 import WatchRequest, WatchResponse
 
 MOST: Final = 1000
-"""Watches of a stream that get a span at a time; a client may open any number."""
+"""Limit on open spans per stream; a client can create any number of watches."""
 
 
 class WatchSpans:
-    """Looks at what is asked for on a stream, and at its control replies. `begin` starts a span."""
+    """The watch spans of one stream, driven by its requests and control replies. `begin` starts a span."""
 
     def __init__(self, begin: Callable[[Attributes], Span]) -> None:
         self._begin = begin
         self._asked: deque[Span | None] = deque()
-        """Creates are answered in the order in which they came."""
+        """Create responses arrive in request order."""
         self._open: dict[int, Span] = {}
 
     def on_request(self, message: bytes) -> None:
-        """The client has sent this."""
+        """Observes a client request."""
         try:
             request = WatchRequest.FromString(message)
         except DecodeError:
@@ -36,7 +36,7 @@ class WatchSpans:
             self._asked.append(self._begin(watch_attributes(request.create_request)) if room else None)
 
     def on_reply(self, message: bytes) -> None:
-        """The client is sent this, which holds no events."""
+        """Observes a response without events."""
         reply = WatchResponse.FromString(message)
         span = self._open.pop(reply.watch_id, None)
         if reply.created and self._asked:

@@ -1,4 +1,4 @@
-"""Between a front's Watch streams and the watch process: what is asked, and what is delivered to whom."""
+"""Connects a front's Watch streams to the watch process: sends registrations and routes the delivered events."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from kvorum.wire.routes import ReplyStream
 from kvorum.wire.server_calls import ServerStream
 
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
-"""What the reference adds to the request limit for the overhead of gRPC (WE14)."""
+"""etcd's allowance for gRPC overhead on top of the request limit (WE14)."""
 
 MAX_OWED_BYTES: Final = 64 << 20
-"""Of replies kept for slow streams; beyond it the watch process is asked for the same events again."""
+"""Limit on replies retained for slow streams; above it the events are fetched from the watch process again."""
 
 READ_AHEAD_BYTES: Final = 6 << 20
 READ_AHEAD_STREAMS: Final = 4
-"""So many streams may each queue so much history before they pause. One slice of history exceeds the high-water mark,
+"""How many streams may queue history before pausing, and how much each. One history slice exceeds the high-water mark,
 and a pause discards the next slice, which is already being read."""
 
 MIN_ENDED_TICKS: Final = 64
@@ -46,17 +46,17 @@ MAX_ID_FIELD_BYTES: Final = 11
 
 
 _EVENTS: Final = int(WatchDelivery.EVENTS)
-"""By far the commonest item: numbers compare faster than members of an enumeration."""
+"""The most common item: ints compare faster than enum members."""
 
 Answered = Callable[[Any, int], None]
-"""(subject, revision): a create or an ask was answered."""
+"""Called with (subject, revision) when a create or marker request completes."""
 
 
 class Deliveries:
-    """All registrations of a front, by handle, and its groups.
+    """A front's registrations by handle, and its groups.
 
-    `send(process, kind, payload)` hands a frame to a link, `call_soon` arms `flush` at the end of the loop's turn,
-    `call_later(delay_s, callback)` the progress timer; `random()` is in [0, 1).
+    `send(process, kind, payload)` writes a frame to a link. `call_soon` schedules `flush`, and `call_later` the
+    progress timer. `random()` is in [0, 1).
     """
 
     def __init__(
@@ -77,12 +77,12 @@ class Deliveries:
         self.events = 0
         """Events sent to clients."""
         self.complete = 0
-        """The revision up to which every live registration has been given all it wants."""
+        """The revision up to which all live registrations have received their events."""
         self.with_users = False
-        """Whether users were on at the moment in which what is being answered was answered."""
+        """Whether authentication was enabled at the marker being processed."""
         self.max_owed_bytes = MAX_OWED_BYTES
         self.owed_bytes = 0
-        """Replies that are kept for streams which took them for some of their watches."""
+        """Size of the replies retained for streams that accepted them for only some of their watches."""
         self._send = send
         self._call_soon = call_soon
         self._call_later = call_later
@@ -107,15 +107,15 @@ class Deliveries:
         """Field 1 of a reply."""
         return self._headers.at(revision, self.member.term)
 
-    # what the streams ask
+    # requests from the streams
 
     def ask(self, answered: Answered, subject: object) -> None:
-        """Calls `answered(subject, revision)` in the order of asks, with the store's revision after this moment."""
+        """Calls `answered(subject, revision)` in request order, with a store revision read after this call."""
         self._asked.append((answered, subject))
         self._push(ASK)
 
     def register(self, registration: Registration, answered: Answered, subject: object) -> None:
-        """Registers from `registration.next` on (0: from the answer on) under a fresh handle; answered as an ask."""
+        """Registers under a new handle from `registration.next` (0: from now). Completes like `ask`."""
         handle = registration.handle = self._next_handle
         self._next_handle = handle + 1
         self._registrations[handle] = registration
@@ -124,7 +124,7 @@ class Deliveries:
         self._push(encode_create(Create(handle, key, range_end, registration.next, flags)))
 
     def unregister(self, registration: Registration) -> None:
-        """Nothing more is wanted under the registration's handle."""
+        """Cancels the registration's handle."""
         del self._registrations[registration.handle]
         self._push(encode_cancel(registration.handle))
         registration.handle = 0
@@ -138,7 +138,7 @@ class Deliveries:
             del self._groups[group.number]
 
     def owe(self, reply: Reply) -> bool:
-        """Whether a reply that a stream did not take whole may be kept for it. Streams share it: it counts once."""
+        """Retains a partly sent reply if the limit allows. A reply shared by several streams counts once."""
         if not reply.holders:
             if self.owed_bytes + reply.size_bytes > self.max_owed_bytes:
                 return False
@@ -147,7 +147,7 @@ class Deliveries:
         return True
 
     def settle(self, reply: Reply) -> None:
-        """A stream needs a kept reply no more."""
+        """Releases a stream's reference to a retained reply."""
         reply.holders -= 1
         if not reply.holders:
             self.owed_bytes -= reply.size_bytes
@@ -159,17 +159,17 @@ class Deliveries:
             self._call_soon(self.flush)
 
     def flush(self) -> None:
-        """Sends what the streams asked in this turn as one frame."""
+        """Sends this loop iteration's requests as one frame."""
         self._flush_armed = False
         if self._items:
             payload = b"".join(self._items)
             self._items.clear()
             self._send(Process.WATCH, Kind.WATCHES, payload)
 
-    # what the watch process delivers
+    # deliveries from the watch process
 
     def on_deliveries(self, data: bytes, *, is_alone: bool) -> None:
-        """A DELIVERIES frame; the caller flushes the wire afterwards, once. `is_alone`: no other frame came with it."""
+        """Handles a DELIVERIES frame; the caller then flushes once. `is_alone`: no other frame arrived with it."""
         total = len(data)
         lone_bytes = total - HEADER_BYTES - ITEM_BYTES if is_alone else -1
         at = HEADER_BYTES
@@ -290,7 +290,7 @@ class Deliveries:
         stream.check_caught_up()
 
     def _on_behind(self) -> None:
-        """No registration is live any more; each goes on from where it stands, under its handle."""
+        """All live registrations fall behind; each catches up from its position under the same handle."""
         groups, self._groups = self._groups, {}
         for group in groups.values():
             for registration in group.of_stream.values():
@@ -303,7 +303,7 @@ class Deliveries:
         return self._progress_interval_s * (1 + self._random() / 10)
 
     def tick_later(self, stream: Any) -> None:
-        """Calls `stream.on_tick()` when the next whole interval since the stream was opened is over."""
+        """Schedules `stream.on_tick()` at the next multiple of the interval since the stream opened."""
         interval_s = stream.interval_s
         intervals = (self.now() - stream.opened_s) // interval_s + 1
         self._tick_number += 1
@@ -311,7 +311,7 @@ class Deliveries:
         self._arm()
 
     def tick_dropped(self) -> None:
-        """A stream has ended that waited for a tick. It is kept until then, or until half of those kept have ended."""
+        """A stream with a pending tick has closed. It is removed at that tick, or once half the entries are stale."""
         self._ended_ticks += 1
         if self._ended_ticks > MIN_ENDED_TICKS and self._ended_ticks * 2 > len(self._ticks):
             self._ticks = [tick for tick in self._ticks if not tick[2].ended]
@@ -342,5 +342,5 @@ class Deliveries:
         self._arm()
 
     def state(self) -> dict[str, int]:
-        """Figures for the metrics."""
+        """Counters for /metrics."""
         return {"watch_streams": len(self.streams), "watchers": self.watches, "watch_events": self.events}

@@ -1,8 +1,7 @@
-"""A front's registrations at the watch process, and the framing of events for those that are live.
+"""A front's watch registrations and groups, and the fan-out of events to synced (live) watches.
 
-Watches of one stream that want the same and stand at the same revision share one *registration*. So a thousand watches
-on one prefix are one line in a table here and there, and pausing a slow stream costs by what it watches, not by how
-many watches it has.
+Identical watches of one stream at the same revision share one *registration*. A thousand watches on one prefix are thus
+one table entry here and in the watch process, and the cost of pausing a stream depends on its distinct ranges.
 """
 
 from __future__ import annotations
@@ -17,26 +16,26 @@ from kvorum.wire.fan_out import write_each
 from kvorum.wire.routes import ReplyStream
 
 Spec = tuple[bytes, bytes, int]
-"""What a registration asks for: key, range_end, flags (`kvorum.node.links.watches`)."""
+"""A registration's key, range_end and flags (`kvorum.node.links.watches`)."""
 
 NO_MARK: Final = -1
 
 
 class WatchState(Enum):
-    """Where a registration stands, as far as this front was told."""
+    """A registration's state as known to the front."""
 
     ASKED = auto()
-    """Its create is not answered yet."""
+    """Waiting for the create response."""
     BEHIND = auto()
     """It gets past events, or waits for a later revision."""
     LIVE = auto()
     """A member of a group."""
     PARKED = auto()
-    """Not registered: its stream takes nothing now."""
+    """Unregistered while its stream is full."""
 
 
 class ClientWatch:
-    """One watch as its client knows it. `registration` is None when it was ended by a compaction."""
+    """One client-visible watch. `registration` is None once a compaction has cancelled it."""
 
     __slots__ = ("id_field", "mark", "registration", "start", "watch_id")
 
@@ -46,13 +45,13 @@ class ClientWatch:
         self.start = start
         self.registration: Registration | None = None
         self.mark = 0
-        """The last event at the last tick of the progress timer: unchanged means that none came since (WP3)."""
+        """The last event as of the previous progress tick; if it is unchanged, the watch is idle (WP3)."""
 
 
 class Registration:
-    """Watches of one stream that want the same from the same revision on.
+    """A set of identical watches of one stream at the same revision.
 
-    `next` is the first revision it may still have to be given, `last_event` that of the last reply it was given.
+    `next` is the first revision that may be undelivered; `last_event` is the revision of the last reply.
     """
 
     __slots__ = ("group", "handle", "last_event", "lines", "next", "owed", "spec", "state", "stream", "watches", "wire")
@@ -68,36 +67,36 @@ class Registration:
         self.group: SharedWatch | None = None
         self.watches: dict[bytes, ClientWatch] = {}
         self.lines: list[list[bytes]] | None = None
-        """The ids' fields by their length; None when they have to be sorted again."""
+        """Encoded watch ID fields, grouped by length; None when stale."""
         self.owed: tuple[Reply, int] | None = None
-        """A reply that was cut short, and the revision up to which it is complete."""
+        """A reply that these watches have yet to receive, and the last revision it covers."""
 
     def add(self, watch: ClientWatch) -> None:
-        """Takes in a watch that stands at the same revision."""
+        """Adds a watch that is at the same revision."""
         self.watches[watch.id_field] = watch
         self.lines = None
         watch.registration = self
 
     def discard(self, watch: ClientWatch) -> None:
-        """A watch is canceled."""
+        """Removes a cancelled watch."""
         del self.watches[watch.id_field]
         self.lines = None
         watch.registration = None
 
     def absorb(self, other: Registration) -> None:
-        """Takes over the watches of another, which stand at the same revision."""
+        """Takes over the watches of another registration at the same revision."""
         for watch in other.watches.values():
-            # what came for a watch before it joined must not count as, or hide, what comes after
+            # Preserve whether the watch has had an event since the last progress tick.
             watch.mark = self.last_event if watch.mark == other.last_event else NO_MARK
             watch.registration = self
         self.watches.update(other.watches)
         self.lines = None
 
     def give(self, reply: Reply, revision: int) -> Registration | None:
-        """Sends a reply to every watch: now all up to `revision` is given.
+        """Sends every watch a reply that covers up to `revision`.
 
-        When the stream took it for some watches only, these come back as a registration of their own, parked, and the
-        others stay, owed the reply. Else the result is None.
+        If the stream fills up midway, returns the served watches as a new, parked registration; the others remain and
+        are owed the reply. Otherwise returns None.
         """
         wire = self.wire
         lines = self.lines
@@ -112,14 +111,14 @@ class Registration:
                 left -= count
                 if left and not wire.writable:
                     if not self.watches:
-                        return None  # the stream has ended under the last write
+                        return None  # the last write closed the stream
                     return self._split(reply, revision, number, at)
         self.next = revision + 1
         self.last_event = revision
         return None
 
     def _split(self, reply: Reply, revision: int, number: int, at: int) -> Registration:
-        """Takes out the watches of the lines before `number`, and those before `at` of that line."""
+        """Splits off the watches before position `at` of `lines[number]`."""
         lines = self.lines
         assert lines is not None
         given = Registration(self.stream, self.wire, self.spec, revision + 1)
@@ -131,7 +130,7 @@ class Registration:
                 watch.registration = given
         self.lines = [line for line in (lines[number][at:], *lines[number + 1 :]) if line]
         if self.state is WatchState.LIVE:
-            self.next = max(self.next, revision)  # live, it lacks this revision alone
+            self.next = max(self.next, revision)  # a live registration lacks only this revision
         self.owed = (reply, revision)
         return given
 
@@ -144,7 +143,7 @@ def _sort(watches: dict[bytes, ClientWatch]) -> list[list[bytes]]:
 
 
 class SharedWatch:
-    """Live registrations that get the same events: at most one per stream, since more are merged."""
+    """A group of live registrations that get the same events. Those of one stream are merged into one."""
 
     __slots__ = ("is_fragmented", "lone", "many", "number", "of_stream", "watches")
 
@@ -158,7 +157,7 @@ class SharedWatch:
         self.many: dict[Registration, None] = {}
 
     def add(self, registration: Registration) -> None:
-        """A registration has become live, the first of its stream in this group."""
+        """Adds a stream's first live registration in this group."""
         registration.group = self
         registration.state = WatchState.LIVE
         self.of_stream[registration.stream] = registration
@@ -171,7 +170,7 @@ class SharedWatch:
         registration.group = None
 
     def merge(self, registration: Registration, other: Registration) -> None:
-        """Another registration of the stream has become live: its watches go to the first."""
+        """Merges another live registration of the same stream into the first."""
         self._unfile(registration)
         registration.absorb(other)
         self._file(registration)
@@ -206,16 +205,16 @@ class SharedWatch:
             del self.many[registration]
 
     def deliver(self, reply: Reply, revision: int, *, is_alone: bool) -> list[tuple[Any, Registration | None]]:
-        """Gives a revision's reply to all. `is_alone`: nothing else is delivered in this turn of the loop.
+        """Sends a revision's reply to all members. `is_alone`: it is the only delivery in this loop iteration.
 
-        Returns the streams that take no more, each with the part of its registration that was served, if some was not.
+        Returns the streams that are now full, each with the served part of its registration if that was split.
         """
         full: list[tuple[Any, Registration | None]] = []
         after = revision + 1
         pieces = reply.pieces
         for id_field, same in tuple(self.lone.items()):
             framed = reply.framed(id_field)
-            # The copy lets a stream end, and leave, while it is being written to.
+            # Copied, because a write can close a stream and remove it.
             registrations: Sequence[Registration] = tuple(same)
             if is_alone:
                 for registration in registrations:

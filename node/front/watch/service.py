@@ -1,8 +1,7 @@
-"""The Watch service: what its clients ask, in the order in which they ask it.
+"""The front's Watch service: handles each stream's create, cancel and progress requests in order.
 
-A stream's creates, cancels and progress requests are all answered at a marker (`node/links/watches.py`), so their
-replies keep the order of the requests and carry the store's revision. This file holds the streams; `deliveries.py`
-takes in what the watch process sends.
+All three complete at a marker (`node/links/watches.py`), so responses keep request order and carry the store's
+revision. `deliveries.py` handles the messages from the watch process.
 """
 
 from __future__ import annotations
@@ -35,11 +34,12 @@ from kvorum.wire.routes import CancelReason, ReplyStream
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
-"""Requests of one stream, and their bytes, that wait for their answer; at either the stream is not read any more."""
+"""Limits on a stream's pending requests and their bytes; at either, the stream is no longer read."""
 
 
 class _Held:
-    """A request that waits its turn; `refusal` says why a create may not be, `is_allowed` that apply said it may."""
+    """A queued request. For a create, `refusal` is why it was denied and `is_allowed` means that apply authorized
+    it."""
 
     __slots__ = ("is_allowed", "refusal", "request", "size_bytes", "waits")
 
@@ -52,16 +52,16 @@ class _Held:
 
 
 def reason(code: int, text: str) -> str:
-    """Why a watch is refused, in the words of the Go library (W25, W26)."""
+    """Formats a cancel reason like a grpc-go error (W25, W26)."""
     return f"rpc error: code = {CODE_NAMES.get(code, code)} desc = {text}"
 
 
 CHANGED_MEANWHILE: Final = reason(*errors.AUTH_OLD_REVISION)
-"""A create that came before this front knew that users are on, and was answered after: clients try again (A19)."""
+"""For a create that raced with enabling authentication; clients retry on this error (A19)."""
 
 
 class WatchStream:
-    """One Watch call; the wire's handler for it."""
+    """The handler of one Watch stream."""
 
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         self._deliveries = deliveries
@@ -70,22 +70,22 @@ class WatchStream:
         self._line: deque[_Held] | None = None
         self.ended = False
         self.paused = False
-        """Whether the stream takes nothing, and its registrations are parked."""
+        """Whether the stream is full and its registrations are parked."""
         self.opened_s = deliveries.now()
         self.interval_s = deliveries.progress_interval_s()
         self.watches: dict[int, ClientWatch] = {}
         self.registrations: dict[Registration, None] = {}
-        """All that are registered: asked, behind or live."""
+        """Registrations that are not parked: asked, behind or live."""
         self.parked: dict[Registration, None] = {}
         self._owed: dict[Registration, None] = {}
-        """Those of the parked that are owed a reply, in the order in which they were cut short."""
+        """Parked registrations that are owed a reply, oldest first."""
         self.live = 0
-        """How many of them are live."""
+        """The number of live registrations."""
         self._dead = 0
-        """Watches ended by a compaction whose ids are still taken (W15, W16)."""
+        """Watches cancelled by compaction whose IDs are still reserved (W15, W16)."""
         self._next_id = 0
         self._progress_from = 0
-        """No progress at a revision before this: a watch begins there (WP4)."""
+        """No progress is reported below this revision, at which a watch starts (WP4)."""
         self._progress_owed = 0
         """Progress requests that are answered once the watches have caught up after a pause (WP9)."""
         self._was_paused = False
@@ -99,13 +99,13 @@ class WatchStream:
 
     @property
     def needs_leader(self) -> bool:
-        """Whether the client wants no stream from a member without a leader."""
+        """Whether the client requires a leader (`hasleader`)."""
         return self._caller.needs_leader
 
-    # what the wire tells
+    # transport callbacks
 
     def on_message(self, message: bytes) -> None:
-        """A WatchRequest; one without a request in it is ignored (W19)."""
+        """Handles a WatchRequest; an empty one is ignored (W19)."""
         if self.ended:
             return
         try:
@@ -124,16 +124,16 @@ class WatchStream:
             self._wire.pause_reading()
 
     def on_half_close(self) -> None:
-        """The client has no more requests; its watches go on (W20)."""
+        """The client has finished sending; its watches continue (W20)."""
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        """The client has ended the stream, or is gone."""
+        """The client cancelled the stream or disconnected."""
         if not self.ended:
             self._deliveries.member.count_stream_end(WATCH, reason)
             self._close()
 
     def on_writable(self) -> None:
-        """The stream takes something again: go on where each watch stands."""
+        """The stream is writable again: resumes each watch at its position."""
         if self.ended:
             return
         if self.paused:
@@ -152,8 +152,7 @@ class WatchStream:
             self._ask(self._on_progress, None, size_bytes)
 
     def _hold(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
-        """While users are on a create waits until apply has said whether its caller may read the range, and whatever
-        comes behind it waits, too."""
+        """With authentication enabled, queues a create and all later requests until apply has authorized its range."""
         if self._line is None:
             self._line = deque()
         held = _Held(request, size_bytes, is_create)
@@ -163,7 +162,7 @@ class WatchStream:
             identify(self._deliveries.member, self._caller, lambda user: self._ask_permission(held, user))
 
     def _ask_permission(self, held: _Held, user: bytes) -> None:
-        held.is_allowed = self._deliveries.member.calls.with_users  # else nobody is asked
+        held.is_allowed = self._deliveries.member.calls.with_users  # otherwise no check is made
         create = held.request.create_request
         asked = RangeRequest(key=create.key or b"\0", range_end=create.range_end).SerializeToString()
         permit(
@@ -196,13 +195,13 @@ class WatchStream:
         self._read_on()
 
     def _create(self, request: WatchCreateRequest, size_bytes: int, is_allowed: bool) -> None:
-        """`is_allowed`: apply has said that the caller may read the range."""
+        """`is_allowed`: apply has confirmed that the caller may read the range."""
         key = request.key or b"\0"
         range_end = request.range_end
         start = request.start_revision
         watch_id = request.watch_id
         if start < 0:
-            reason = errors.COMPACTED.message  # refused in the words of a compacted one (W9)
+            reason = errors.COMPACTED.message  # rejected as if compacted (W9)
         elif range_end and range_end != FROM_KEY and range_end <= key:
             reason = EMPTY_RANGE
         elif watch_id and watch_id in self.watches:
@@ -238,7 +237,7 @@ class WatchStream:
     def _cancel(self, watch_id: int, size_bytes: int) -> None:
         watch = self.watches.get(watch_id)
         if watch is None:
-            return  # nobody answers the cancel of an unknown id (W18)
+            return  # cancelling an unknown ID gets no response (W18)
         self._forget(watch)
         self._ask(self._on_canceled, watch.id_field, size_bytes)
 
@@ -269,7 +268,7 @@ class WatchStream:
         return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self._wire.writable
 
     def _settle(self, size_bytes: int) -> None:
-        """A request was answered."""
+        """Accounts for a completed request."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
         self._read_on()
@@ -279,7 +278,7 @@ class WatchStream:
             self._reading = True
             self._wire.resume_reading()
 
-    # answers, at a revision of the store
+    # responses at a marker
 
     def _on_created(self, subject: tuple[ClientWatch, Registration, int, bool], revision: int) -> None:
         if self.ended:
@@ -296,7 +295,7 @@ class WatchStream:
         self._settle(size_bytes)
 
     def _on_registered(self, registration: Registration, _revision: int) -> None:
-        """From here on events may come, unless it was canceled meanwhile."""
+        """Events may arrive from now on, unless the watch was cancelled meanwhile."""
         if registration in self.registrations:
             registration.state = WatchState.BEHIND
             if self.paused:
@@ -314,7 +313,7 @@ class WatchStream:
             self._settle(subject[1])
 
     def _on_progress(self, subject: tuple[None, int], revision: int) -> None:
-        """All watches have been given everything up to `revision`, or nothing is said (WP6)."""
+        """Reports progress only if all watches are synced up to `revision` (WP6)."""
         if self.ended:
             return
         if self._was_paused:
@@ -357,7 +356,7 @@ class WatchStream:
             self._deliveries.tick_later(self)
 
     def on_tick(self) -> None:
-        """An interval is over: asks for progress of the watches that got nothing in it (WP3)."""
+        """Requests progress for the watches that had no event in the last interval (WP3)."""
         self._ticking = False
         if self.ended or not self._notified:
             return
@@ -382,7 +381,7 @@ class WatchStream:
             registration = watch.registration
             if registration is not None and registration.state is WatchState.LIVE and revision >= watch.start:
                 if not self._wire.writable:
-                    return  # a slow client does without (WP9)
+                    return  # skipped for a slow client (WP9)
                 self._wire.send(header + watch.id_field)
 
     # registrations
@@ -393,7 +392,7 @@ class WatchStream:
         self._deliveries.register(registration, answered, subject)
 
     def _drop(self, registration: Registration) -> None:
-        """Ends a registration, wherever it stands."""
+        """Removes a registration in any state."""
         if registration.state is WatchState.PARKED:
             self._settle_owed(registration)
             del self.parked[registration]
@@ -415,20 +414,20 @@ class WatchStream:
                 self._progress_from = watch.start
 
     def fall_behind(self, registration: Registration) -> None:
-        """A registration's group is void."""
+        """The registration's group was dissolved."""
         registration.group = None
         registration.state = WatchState.BEHIND
         registration.next = max(registration.next, self._deliveries.complete + 1)
         self.live -= 1
 
     def absorbed(self, registration: Registration) -> None:
-        """A registration's watches belong to another now."""
+        """The registration was merged into another."""
         del self.registrations[registration]
 
     def pause(self, given: Registration | None = None) -> None:
-        """The stream takes nothing more: parks what is registered, so that nothing more comes.
+        """The stream is full: parks its registrations to stop deliveries.
 
-        `given` are the watches that were served of a registration that was not served whole.
+        `given` holds the served watches of a partly served registration.
         """
         if self.ended:
             return
@@ -448,7 +447,7 @@ class WatchStream:
         self._keep(registration)
 
     def _keep(self, registration: Registration) -> None:
-        """Keeps the reply that a parked registration is owed, if there is room for it."""
+        """Retains the reply that a parked registration is owed, if the limit allows."""
         if registration.owed is not None:
             reply = registration.owed[0]
             if self._deliveries.owe(reply):
@@ -464,7 +463,7 @@ class WatchStream:
         registration.owed = None
 
     def _resume(self) -> None:
-        """Gives what was begun; then registers what is parked, alike and at the same revision as one."""
+        """Sends the owed replies, then re-registers parked registrations, merging identical ones."""
         while self._owed:
             registration = next(iter(self._owed))
             assert registration.owed is not None
@@ -493,7 +492,7 @@ class WatchStream:
             self._register(registration, self._on_registered, registration)
 
     def on_compacted(self, registration: Registration, compacted: int) -> None:
-        """What the registration wants next is gone: its watches end, their ids stay taken (W14, W15)."""
+        """The next revision is compacted: cancels the watches but keeps their IDs reserved (W14, W15)."""
         del self.registrations[registration]
         header = self._deliveries.header(0)
         for watch in list(registration.watches.values()):
@@ -502,10 +501,10 @@ class WatchStream:
             self._dead += 1
             self._wire.send(canceled_compacted(header, watch.id_field, compacted))
 
-    # the end
+    # closing
 
     def end(self, code: int, text: str) -> None:
-        """Ends the stream with a status."""
+        """Closes the stream with a status."""
         if not self.ended:
             self._close()
             self._wire.end(code, text)
@@ -516,7 +515,7 @@ class WatchStream:
         self.ended = True
         for registration in (*self.registrations, *self.parked):
             self._drop(registration)
-            registration.watches.clear()  # they name each other
+            registration.watches.clear()  # break the reference cycle
         if self._ticking:
             self._deliveries.tick_dropped()
         self._deliveries.watches -= len(self.watches)
@@ -526,13 +525,13 @@ class WatchStream:
 
 
 class WatchService:
-    """Opens Watch streams, and ends them when the member says so."""
+    """The Watch service: opens streams, and closes them on loss of the leader or at shutdown."""
 
     def __init__(self, deliveries: Deliveries) -> None:
         self.deliveries = deliveries
 
     def open(self, stream: Any, head: AnyHead) -> WatchStream:
-        """The wire's opener for /etcdserverpb.Watch/Watch."""
+        """Opens an /etcdserverpb.Watch/Watch stream."""
         caller = admitted(self.deliveries.member, stream, head)
         if caller is not None:
             return self.begin(stream, caller)
@@ -541,17 +540,17 @@ class WatchService:
         return handler
 
     def begin(self, stream: ReplyStream, caller: Caller) -> WatchStream:
-        """A stream of whoever has passed the guard."""
+        """Opens a stream for an admitted caller."""
         handler = WatchStream(self.deliveries, stream, caller)
         self.deliveries.streams[handler] = None
         return handler
 
     def end_leaderless(self) -> None:
-        """The member has been without a leader for too long: ends the streams that wanted one (WP11)."""
+        """Closes `hasleader` streams after too long without a leader (WP11)."""
         self._end_all(errors.NO_LEADER, [one for one in self.deliveries.streams if one.needs_leader])
 
     def end_all(self, status: Status = errors.STOPPED) -> None:
-        """The member stops."""
+        """Closes all streams at shutdown."""
         self._end_all(status, list(self.deliveries.streams))
 
     @staticmethod
