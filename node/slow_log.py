@@ -1,4 +1,4 @@
-"""The lines that the log has for requests that took too long (P20)."""
+"""The rate-limited slow request log of the front and apply processes (P20)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Final
 from kvorum.durations import format_duration
 
 LINES_PER_S: Final = 100
-"""What is slow beyond that is passed over: a member that is behind with everything must not spend its time on texts."""
+"""Rate limit, so that an overloaded member does not spend its time on logging."""
 
 
 class SlowLog:
-    """Writes them by `warn(message, **fields)`, for what took longer than `limit_s`; `unix_s` is the time of day."""
+    """The logger for requests slower than `limit_s`. It calls `warn(message, **fields)`; `unix_s` is the wall clock."""
 
     def __init__(self, warn: Callable[..., None], limit_s: float, unix_s: Callable[[], float] = time.time) -> None:
         self.limit_s = limit_s
@@ -23,7 +23,7 @@ class SlowLog:
         self._lines = 0
 
     def write(self, message: str, fields: Callable[[], Mapping[str, object]]) -> None:
-        """One line, whose fields are worked out only if there is room for it."""
+        """Logs one line. `fields` is evaluated only within the rate limit."""
         second = int(self.unix_s())
         if second != self._second:
             self._second = second
@@ -34,5 +34,5 @@ class SlowLog:
 
 
 def duration_text(seconds: float) -> str:
-    """As Go writes it, to the microsecond."""
+    """Formats a duration as Go does, with microsecond precision."""
     return format_duration(round(seconds * 1e6) * 1000)

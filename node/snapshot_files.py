@@ -1,18 +1,18 @@
-"""What lies in a member's `snap` directory, and how a received snapshot moves through it.
+"""The layout of a member's `snap` directory, and the crash-safe steps that install a received snapshot.
 
 | name | what it is | made by | removed by |
 |---|---|---|---|
-| `outgoing-<number>` | a checkpoint for followers | apply | raft, when it has served; apply, at its start |
+| `outgoing-<number>` | a checkpoint for followers | apply | raft, after use; apply, at its start |
 | `backup-<…>` | a file for a client | apply | the front, when it opens it; apply, at its start |
-| `<index>.receiving` | worth nothing: not yet whole, or refused | raft | raft, at its start at the latest |
-| `<index>.received` | whole and on disk, but the log may know nothing of it | raft | raft: see `settle` |
-| `<index>.db` | the log begins behind `<index>`: the member's database from now on | raft | apply moves it to `db` |
-| `replaced` | the database it took the place of | apply | apply |
-| `figures` | what raft has counted of snapshots, for the generation that one begins | raft | raft, at its start |
+| `<index>.receiving` | an incomplete or rejected snapshot | raft | raft, at its start at the latest |
+| `<index>.received` | complete and durable, but perhaps not recorded in the WAL | raft | raft: see `settle` |
+| `<index>.db` | recorded in the WAL: the member's new database | raft | apply moves it to `db` |
+| `replaced` | the previous database | apply | apply |
+| `figures` | snapshot metrics, carried over the restart that installs a snapshot | raft | raft, at its start |
 
-Raft renames `.received` to `.db` only when the snapshot's record in its log is on disk: that record decides. Apply
-looks at `.db` alone. So both may start at the same time, and no order of their steps, and no end in between, installs
-a snapshot that was not decided, or loses one that was (docs/architecture.md, "Snapshots").
+The snapshot's WAL record is the commit point: raft renames `.received` to `.db` only once it is durable, and apply
+considers only `.db`. So both can start concurrently, and no interleaving or crash installs an unrecorded snapshot or
+loses a recorded one (docs/architecture.md, "Snapshots").
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ _INDEXED: Final = re.compile(r"([0-9a-f]{16})(\.[a-z]+)")
 
 
 class Files:
-    """The file system, as far as snapshots are moved in it. Every method may raise OSError."""
+    """The file system operations on snapshots. Every method may raise OSError."""
 
     def names(self, directory: str) -> list[str]:
-        """What lies in a directory; nothing in one that does not exist."""
+        """Lists a directory; empty if it does not exist."""
         try:
             return [path.name for path in Path(directory).iterdir()]
         except FileNotFoundError:
             return []
 
     def rename(self, old: str, new: str) -> None:
-        """Gives a directory another name, in one step."""
+        """Renames a directory atomically."""
         Path(old).rename(new)
 
     def sync(self, directory: str) -> None:
@@ -57,11 +57,11 @@ class Files:
             os.close(fd)
 
     def write(self, path: str, data: bytes) -> None:
-        """Writes a file that nobody will miss if it is lost."""
+        """Writes a file without syncing it."""
         Path(path).write_bytes(data)
 
     def take(self, path: str) -> bytes | None:
-        """What is in a file, which is then removed; None if there is none."""
+        """Reads and removes a file; None if it does not exist."""
         try:
             data = Path(path).read_bytes()
             Path(path).unlink()
@@ -70,7 +70,7 @@ class Files:
         return data
 
     def link(self, path: str, other: str) -> None:
-        """Gives a file another name besides."""
+        """Creates a hard link."""
         os.link(path, other)
 
     def remove_file(self, path: str) -> None:
@@ -86,20 +86,20 @@ class Files:
 
 
 def place(snap_path: str, index: int, suffix: str) -> str:
-    """Where the snapshot of an index lies."""
+    """The path of the snapshot at `index`."""
     return f"{snap_path}/{index:016x}{suffix}"
 
 
 def indexes(names: list[str], suffix: str) -> list[int]:
-    """The indexes of the snapshots whose names end so, ascending."""
+    """The sorted indexes of the snapshots with this suffix."""
     matches = [_INDEXED.fullmatch(name) for name in names]
     return sorted(int(match[1], 16) for match in matches if match is not None and match[2] == suffix)
 
 
 def settle(snap_path: str, recorded_index: int, files: Files) -> None:
-    """At raft's start: ends what the last generation began. `recorded_index`: of the log's newest snapshot record.
+    """Recovers the directory at raft's startup. `recorded_index` is that of the WAL's newest snapshot record.
 
-    A whole snapshot whose record was written is decided; any other is refused.
+    A complete snapshot with a record is marked for installation; all others are removed.
     """
     names = files.names(snap_path)
     for index in indexes(names, RECEIVED):
@@ -112,7 +112,7 @@ def settle(snap_path: str, recorded_index: int, files: Files) -> None:
 
 
 def accept(snap_path: str, index: int, files: Files) -> None:
-    """All files are whole and on disk: so is, on return, the snapshot."""
+    """Durably marks a snapshot as complete, once all its files are synced."""
     directory = place(snap_path, index, RECEIVING)
     files.sync(directory)
     files.rename(directory, place(snap_path, index, RECEIVED))
@@ -120,14 +120,14 @@ def accept(snap_path: str, index: int, files: Files) -> None:
 
 
 def decide(snap_path: str, index: int, files: Files) -> None:
-    """The log's record of the snapshot is on disk: the next generation begins with it."""
+    """Marks a snapshot for installation by the next generation, once its WAL record is durable."""
     files.rename(place(snap_path, index, RECEIVED), place(snap_path, index, DECIDED))
     files.sync(snap_path)
 
 
 def refuse(snap_path: str, index: int, files: Files) -> None:
-    """The log will have no record of the snapshot."""
-    # Half removed it must not look like a whole one to `settle`.
+    """Removes a snapshot that will not be recorded in the WAL."""
+    # Rename first, so that `settle` cannot mistake a partly removed snapshot for a complete one.
     files.rename(place(snap_path, index, RECEIVED), place(snap_path, index, RECEIVING))
     files.sync(snap_path)
     files.remove(place(snap_path, index, RECEIVING))

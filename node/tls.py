@@ -1,4 +1,4 @@
-"""A member's TLS: contexts from the files that its flags name, towards clients and other members."""
+"""Builds a member's TLS contexts for client and peer connections from the configured files."""
 
 import ssl
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from kvorum.wire.tls.guard import Guard
 
 
 def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
-    """For a listener. Raises UnusableFile."""
+    """The context of a listener. Raises UnusableFile."""
     return wire.server_context(
         Path(tls.cert_file),
         Path(tls.key_file),
@@ -28,7 +28,7 @@ def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
 
 
 def client_context(tls: PeerTls) -> ssl.SSLContext:
-    """For a connection to another member. Raises UnusableFile."""
+    """The context of outgoing peer connections. Raises UnusableFile."""
     return wire.client_context(
         ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
         certificate=Path(tls.client_cert_file) if tls.client_cert_file else None,
@@ -41,30 +41,29 @@ def client_context(tls: PeerTls) -> ssl.SSLContext:
 
 
 def listening(tls: ClientTls | PeerTls, log: Logger) -> Reloadable[ssl.SSLContext]:
-    """The same as `server_context`, as new as the files are."""
+    """As `server_context`, reloaded when the files change."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     return Reloadable(files, lambda: server_context(tls), log)
 
 
 def connecting(tls: PeerTls, log: Logger) -> ssl.SSLContext:
-    """The same as `client_context`; each connection begins with the newest files, and fails while they were never of
-    use."""
+    """As `client_context`, reloaded for new connections, which fail until the files have loaded once."""
     files = (tls.client_cert_file, tls.client_key_file, tls.trusted_ca_file, tls.crl_file)
     return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))
 
 
 def asks_for_certificates(tls: ClientTls | PeerTls) -> bool:
-    """Whether nobody is let in without a certificate: rules for its names ask for one, too.
+    """Whether client certificates are required; a CN or host name allow-list implies that.
 
-    Members that make their own certificates could not check each other's: there only such rules count.
+    Self-signed peer certificates cannot be verified, so with auto TLS only an allow-list counts.
     """
     is_checkable = not (isinstance(tls, PeerTls) and tls.auto)
     return (is_checkable and tls.requires_client_cert) or bool(tls.allowed_cns or tls.allowed_hostnames)
 
 
 def prepare(config: Config, log: Logger) -> None:
-    """Make the member's own certificates if that is asked for, and see that all files can be used, before any process
-    is started. Raises UnusableFile."""
+    """Generates self-signed certificates if configured, and validates all TLS files before any child starts. Raises
+    UnusableFile."""
     years = config.self_signed_cert_validity_years
     clients, peers = config.client_tls, config.peer_tls
     if clients is not None:

@@ -34,7 +34,7 @@ ENOUGH_REQUESTS: Final = 64
 
 
 class Batching:
-    """`wake` is called when a delay has expired. Without `call_later` proposals never linger."""
+    """The leader's group commit policy. `wake` is called when a delay expires; without `call_later` nothing lingers."""
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ class _Missing(NamedTuple):
 
 
 class CapabilityGate:
-    """`probe` queries a member's applied index; `reject` fails all requests of a batch, at whichever member."""
+    """The proposal filter. `probe` queries a member's applied index; `reject` fails a batch at its origin."""
 
     def __init__(
         self,

@@ -1,8 +1,7 @@
-"""What raft decides about a change of members or of the leader before it enters the log: values in, values out.
+"""Pure checks that raft runs on membership changes and leadership transfers before proposing them.
 
-A change passes three checks (M5): who asks, at the front; the rules here, which protect the quorum and look at
-connections, so they hold for the asked member at this moment; and `Membership.check` when it is executed, which decides
-alike on every member.
+A change passes three checks (M5): authorization in the front; the rules here, which protect quorum using the receiving
+member's current connections; and the deterministic `Membership.check` when it is applied.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import Member, MoveLeaderResponse
 
 HEALTHY_S: Final = 5.0
-"""A member counts as connected when it has been so for more than this."""
+"""A peer counts as healthy once it has been connected for longer than this."""
 
 
 CHANGES: Final = frozenset({Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE})
@@ -39,7 +38,7 @@ class ChangeRequest(NamedTuple):
 
 
 def asked(payload: bytes, at: int = 0) -> Iterator[ChangeRequest]:
-    """The requests of a CHANGES frame, whose batches begin at `at`: each is a batch of its own."""
+    """Decodes the requests of a CHANGES frame from offset `at`; each is a separate batch."""
     for batch in batches(payload, at):
         assert batch.size == 1, "a change of members shares its batch"
         length, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
@@ -51,13 +50,13 @@ def asked(payload: bytes, at: int = 0) -> Iterator[ChangeRequest]:
 
 
 def passed_on(payload: bytes) -> ChangeRequest | None:
-    """What another member passes on for the leader to decide: one promotion. None: the payload is no such thing."""
+    """Decodes a learner promotion forwarded to the leader; None if the payload is anything else."""
     ask = _sole(payload)
     return ask if ask is not None and ask.op == Op.MEMBER_PROMOTE else None
 
 
 def _sole(payload: bytes) -> ChangeRequest | None:
-    """One batch of one change; None: the payload, which another member has sent, is no such thing."""
+    """Decodes a peer's batch of exactly one change; None if it is malformed."""
     body_at = BATCH.size + RECORD.size
     if len(payload) < body_at:
         return None
@@ -73,9 +72,9 @@ def _sole(payload: bytes) -> ChangeRequest | None:
 
 
 def is_proposal(entries: Sequence[Entry]) -> bool:
-    """Whether what another member proposes can be logged: batches of requests, or one change of members.
+    """Whether a peer's proposal is well-formed: request batches, or one membership change.
 
-    What the requests say is not looked at: members trust each other so far, and TLS makes sure who they are.
+    Request bodies are not validated: peers are trusted, and TLS authenticates them.
     """
     if len(entries) == 1 and entries[0][2] == EntryType.NORMAL:
         return are_batches(entries[0][3])
@@ -92,12 +91,12 @@ def is_proposal(entries: Sequence[Entry]) -> bool:
     if ask is None:
         return False
     asked_for = MemberChange.FromString(ask.body)
-    # The core passes over a change of nobody, but the list of members would have one more.
+    # The core ignores a change with ID 0, but the member list would gain an entry.
     return bool(asked_for.ID or ask.op != Op.MEMBER_ADD) and conf_change(ask.op, asked_for, ask.batch) == change
 
 
 def conf_change(op: int, change: MemberChange, batch: bytes) -> ConfChange:
-    """The change as it is proposed to the core; `batch` is what apply executes of it."""
+    """The ConfChange to propose. `batch` is its context, which apply executes."""
     match op:
         case Op.MEMBER_ADD:
             type_ = ChangeType.ADD_LEARNER if change.isLearner else ChangeType.ADD_VOTER
@@ -113,11 +112,10 @@ def conf_change(op: int, change: MemberChange, batch: bytes) -> ConfChange:
 
 
 class Conditions(NamedTuple):
-    """What the asked member knows when it is asked.
+    """The receiving member's view of the cluster when a change is requested.
 
-    `connected_since`: of the members that it is connected with now, since when (monotonic seconds, as `now`).
-    `matches`: while it leads, up to which entry each member's log is known to equal its own, itself included; else
-    empty. `strict`: whether the rules that protect the quorum are in force (--strict-reconfig-check).
+    `connected_since`: the connection time of each connected peer, in monotonic seconds like `now`. `matches`: on the
+    leader, every member's match index including its own; otherwise empty. `strict`: --strict-reconfig-check.
     """
 
     member_id: int
@@ -129,9 +127,9 @@ class Conditions(NamedTuple):
 
 
 def refusal(op: int, change: MemberChange, here: Conditions) -> Status | None:
-    """Why the change must not be proposed; None: it may. Whether it is valid shows when it is executed.
+    """The error that prevents proposing the change, or None. Validity is checked when it is applied.
 
-    A promotion is decided by the leader alone: another member answers NOT_LEADER, and the caller forwards it instead.
+    Only the leader decides a promotion; other members return NOT_LEADER, and the caller forwards it.
     """
     match op:
         case Op.MEMBER_PROMOTE:
@@ -145,7 +143,7 @@ def refusal(op: int, change: MemberChange, here: Conditions) -> Status | None:
 
 
 def _may_add(change: MemberChange, here: Conditions) -> Status | None:
-    """M12, M13. From one voter to two is allowed, or no cluster could grow."""
+    """Growing from one voter to two is allowed, or no cluster could grow (M12, M13)."""
     voters = list(here.membership.voters())
     sole = len(voters) == 1
     if not change.isLearner:
@@ -158,7 +156,7 @@ def _may_add(change: MemberChange, here: Conditions) -> Status | None:
 
 
 def _may_remove(member_id: int, here: Conditions) -> Status | None:
-    """M15. What is down may go: it is not part of the quorum at work."""
+    """A member that is down can be removed, since it is not part of the active quorum (M15)."""
     member = here.membership.get(member_id)
     if member is not None and member.isLearner:
         return None
@@ -174,7 +172,7 @@ def _may_remove(member_id: int, here: Conditions) -> Status | None:
 
 
 def _may_promote(member_id: int, here: Conditions) -> Status | None:
-    """M24: the learner has nine tenths of what the leader has; it counts as started."""
+    """The learner needs 90% of the leader's log; it counts as started (M24)."""
     if not here.matches:
         return errors.NOT_LEADER
     match = here.matches.get(member_id)
@@ -205,25 +203,22 @@ def _connected(voters: Collection[Member], here: Conditions) -> int:
 
 
 class Transfers:
-    """MoveLeader calls that wait until the member they name leads.
-
-    Replies are (process that asked, packed reply).
-    """
+    """Pending MoveLeader calls, which wait for their target to become leader. Replies are (process, packed reply)."""
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[int, float, ChangeRequest]] = []  # target, deadline, who asks
+        self._waiting: list[tuple[int, float, ChangeRequest]] = []  # target, deadline, request
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def on_leader(self, leader: int) -> list[tuple[int, bytes]]:
-        """Another member leads, or none (0): answers the calls that asked for this one."""
+        """Completes the calls whose target is the new leader (0: none)."""
         done = [ask for target, _, ask in self._waiting if target == leader]
         self._waiting = [waiting for waiting in self._waiting if waiting[0] != leader]
         return [(ask.origin, moved(ask)) for ask in done]
 
     def expire(self, now: float) -> list[tuple[int, bytes]]:
-        """Ends the calls whose deadline has come (MA25)."""
+        """Fails the calls that have timed out (MA25)."""
         late = [ask for _, deadline, ask in self._waiting if deadline <= now]
         self._waiting = [waiting for waiting in self._waiting if waiting[1] > now]
         return [(ask.origin, refused(ask, errors.TIMEOUT_LEADER_TRANSFER)) for ask in late]
@@ -234,9 +229,9 @@ class Transfers:
 
 
 def transfer_refusal(target: int, member_id: int, leader: int, membership: Membership) -> Status | None:
-    """Why `member_id`, which knows that `leader` leads, cannot hand its leadership to `target` (MA24, M27).
+    """The error if `member_id` cannot transfer leadership to `target` (MA24, M27).
 
-    None where it can, or where the target leads already and nothing is left to do.
+    None if it can, or if the target is already the leader.
     """
     if leader != member_id:
         return errors.NOT_LEADER
@@ -247,7 +242,7 @@ def transfer_refusal(target: int, member_id: int, leader: int, membership: Membe
 
 
 def moved(ask: ChangeRequest) -> bytes:
-    """The packed reply: the named member leads (MA24: without a header)."""
+    """The packed success reply, which has no header (MA24)."""
     body = MoveLeaderResponse().SerializeToString()
     return REPLY.pack(ask.sequence, len(body), 0) + body
 

@@ -1,4 +1,4 @@
-"""Whether this process competes for a CPU, according to the scheduler's statistics."""
+"""Detects CPU contention from the kernel's scheduler statistics, for adaptive batching."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -14,7 +14,7 @@ WAITING_SHARE: Final = 0.1
 
 
 class CpuPressure:
-    """Samples on demand, at most once per `INTERVAL_S`."""
+    """A CPU contention gauge, sampled on demand at most once per `INTERVAL_S`."""
 
     def __init__(self, now: Callable[[], float], path: Path = SCHEDSTAT) -> None:
         self._now = now

@@ -1,4 +1,4 @@
-"""Committed entries on their way to apply, as far as it has credit; the rest stays in the log's files until it has."""
+"""Delivers committed entries from raft to apply, subject to credit. The backlog stays in the WAL."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from kvorum.node.raft.core import Entry
 from kvorum.node.raft.wal.log import WriteAheadLog
 
 SEND_BYTES: Final = 1 << 20
-"""A frame of entries read back for apply (after a start, or when it had no credit) holds about this much."""
+"""Approximate frame size for entries read back from the WAL, after startup or a lack of credit."""
 
 _TO_APPLY: Final = (Process.APPLY, Kind.ENTRIES)
 
 MIN_TIMEOUT_S: Final = 0.5
-"""Apply says how far it is ten times a second at most, so a shorter silence means nothing."""
+"""Apply reports progress at most ten times a second, so a shorter gap does not indicate a stall."""
 
 
 class Delivery:
-    """What the core gave out to be applied (`handed`), and how much of it apply was sent, and has executed."""
+    """The delivery state: which entries the core has released (`handed`), were sent to apply, and are applied."""
 
     def __init__(self, links: Streams, log: WriteAheadLog, now: Callable[[], float], indexes: SharedIndexes) -> None:
         self._links = links
@@ -29,46 +29,46 @@ class Delivery:
         self._now = now
         self._indexes = indexes
         self.handed = 0
-        """The last entry given out."""
+        """The last index released by the core."""
         self.backlog_bytes = 0
-        """Of entries given out and not sent."""
+        """The size of released entries that are not yet sent."""
         self.executed = 0
         """The last entry that apply executed."""
-        self._waited_since = 0.0  # apply moved then, or was given something to do after it had done everything
+        self._waited_since = 0.0  # when apply last progressed, or got work after being idle
         self._sent = 0
         self._stopped = False
-        self._unanswered = 0  # the last entry that was handed out ahead, until it is settled who answers
+        self._unanswered = 0  # the last speculative entry, until it is settled which process responds
 
     def start(self, index: int) -> None:
         """Apply has executed everything up to `index`."""
         self.handed = self._sent = self.executed = index
 
     def on_progress(self, executed: int) -> None:
-        """Apply says how far it is."""
+        """Records the applied index."""
         self.executed = executed
         self._waited_since = self._now()
 
     def be_patient(self) -> None:
-        """From now on apply is given as much time as if it had just moved."""
+        """Restarts the stall timer."""
         self._waited_since = self._now()
 
     def stands_still(self, patience_s: float) -> bool:
-        """Whether apply has had something to execute for so long, or a little longer, and has not moved."""
+        """Whether apply has had pending entries for at least this long without progress."""
         waited_s = self._now() - self._waited_since
         return self.executed < self.handed and waited_s >= max(patience_s, MIN_TIMEOUT_S)
 
     def hand_out(self, entries: list[Entry]) -> None:
-        """The next entries are committed, and on this member's own disk."""
+        """Delivers the next entries, which are committed and durable locally."""
         if self.executed == self.handed:
             self._waited_since = self._now()
         self.handed = entries[-1][1]
         self.send(entries)
 
     def hand_ahead(self, entries: list[Entry]) -> bool:
-        """The next entries are committed once this member's disk has them, for which it is about to be asked.
+        """Delivers entries speculatively, just before the WAL sync that commits them.
 
-        Apply may execute them meanwhile, and shows nothing of it before `confirm`. False: it is not that far, or has no
-        room, and should be given them by `hand_out` afterwards.
+        Apply may execute them but exposes nothing before `confirm`. Returns False if apply is behind or has no credit;
+        call `hand_out` after the sync instead.
         """
         if self._stopped or self._sent != self.handed or not self._links.outlet(Process.APPLY, Kind.AHEAD).open():
             return False
@@ -77,7 +77,7 @@ class Delivery:
         return True
 
     def confirm(self, entries: list[Entry]) -> None:
-        """The disk has what was handed out ahead of it. Apply answers, is lending its answers, or asks."""
+        """The speculative entries are synced. Apply then responds, lends its responses to raft, or queries raft."""
         self._indexes.kept = entries[-1][1]
         if self.executed == self.handed:
             self._waited_since = self._now()
@@ -85,18 +85,17 @@ class Delivery:
 
     @property
     def awaits_answers(self) -> bool:
-        """Whether a front waits for nothing else than `pass_on`."""
+        """Whether a front is waiting only for `pass_on`."""
         return self._unanswered > self._indexes.answered
 
     def pass_on(self, answers: bytes, at: int) -> None:
-        """What apply has answered to what it executed ahead of the log: an ANSWERS payload.
+        """Forwards apply's responses to speculative entries (an ANSWERS payload) to the front.
 
-        The disk has the entries, since this process was waiting for it. Apply need not wake up for that, unless it says
-        so.
+        The entries are durable, since this process was blocked in the sync. Apply is woken only if it requested that.
         """
         index, front, is_awaited = ANSWERS.unpack_from(answers, at)
         if index != self._unanswered or not self._links.outlet(front, Kind.REPLIES).open():
-            return  # apply was told to send them itself, or will ask
+            return  # apply sends them itself, or will query
         self._unanswered = 0
         self._indexes.answered = index
         self._links.send(front, Kind.REPLIES, answers[at + ANSWERS.size :])
@@ -104,12 +103,12 @@ class Delivery:
             self.tell(index)
 
     def be_busy(self) -> None:
-        """Whatever apply lends from now on would lie here for a while: it is to send it itself."""
+        """Raft is about to be busy, so apply must send its responses itself."""
         if self.awaits_answers:
             self.tell(self._unanswered)
 
     def tell(self, index: int) -> None:
-        """Tells apply of an entry that it was handed ahead: the disk has it, and one of the two answers."""
+        """Notifies apply that a speculative entry is synced, and which process responds."""
         if index == self._unanswered:
             self._unanswered = 0
             self._links.send(Process.APPLY, Kind.KEPT, KEPT.pack(index))
@@ -117,7 +116,7 @@ class Delivery:
             self._links.send(Process.APPLY, Kind.ANSWERED, KEPT.pack(index))
 
     def stop(self) -> None:
-        """The log may hold what is left no more: the next generation begins behind it."""
+        """Stops delivery: the WAL may no longer hold the backlog, and the next generation starts after it."""
         self._stopped = True
 
     def send(self, fresh: list[Entry] | None = None) -> None:

@@ -19,8 +19,8 @@ LOG_INTERVAL_S: Final = 5.0
 
 
 class DiskWatchdog:
-    """During a stall `beat` tells the supervisor that the process is alive. A restart would block on the same disk,
-    and the member could no longer serve its health endpoints."""
+    """The WAL stall monitor. During a stall `beat` reports the process as alive, because a restart would block on the
+    same disk and take down the health endpoints."""
 
     def __init__(self, activity: DiskActivity, logger: Logger, beat: Callable[[float], None]) -> None:
         self._activity = activity

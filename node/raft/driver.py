@@ -1,7 +1,7 @@
-"""What a member's raft process does, without its sockets, its clock and its disk's thread: the simulator runs this too.
+"""The raft process's logic: connects the Raft core to the WAL, peers and local processes. The simulator runs it too.
 
-Inputs are the frames of the member's other processes, the messages of the other members, the ticks of the clock and
-the ends of disk writes. Each input leads to `_work`, which does what the consensus core wants done.
+It has no sockets, clock or threads. Its inputs are local frames, peer messages, ticks and completed disk writes. Each
+leads to `_work`, which processes the core's Ready batches.
 """
 
 from __future__ import annotations
@@ -63,28 +63,28 @@ LEVELS: Final = {
 
 
 class ReceivedSnapshots(Protocol):
-    """The snapshots that came from other members, by index, and what becomes of them."""
+    """The driver's interface to snapshot files, by index."""
 
     def decide(self, index: int) -> None:
-        """The log has the record of this one on disk: the next generation begins with it."""
+        """The snapshot's WAL record is durable, so the next generation installs it."""
 
     def refuse(self, index: int) -> None:
-        """The core does not want this one."""
+        """The core rejected the snapshot."""
 
     def is_decided(self) -> bool:
-        """Whether one waits for apply to begin with it."""
+        """Whether a snapshot is waiting for apply to install it."""
 
     def remove(self, path: str) -> None:
-        """A checkpoint of this member's own has served its followers."""
+        """Deletes an outgoing checkpoint that is no longer needed."""
 
 
 class Driver:
-    """One member's consensus core with its log, its links to the member's other processes and to the other members.
+    """One member's Raft core with its WAL, local links and peer transport.
 
-    `remotes` are the other members as far as they are known before the log tells who they are: a member that joins
-    answers the leader there. `finish(why)` ends the member for good, `restart(why)` begins a new generation; nothing is
-    to be called after them. `storage_error(now)` describes a stall of the WAL's disk, if there is one.
-    `call_soon` runs a callback after the other inputs that are ready, so that they share entries, messages and syncs.
+    `remotes` are the peers known before the log supplies the membership; a joining member needs them to respond to the
+    leader. `finish(why)` stops the member permanently and `restart(why)` starts a new generation; call nothing after
+    either. `storage_error(now)` describes a WAL disk stall, if any. `call_soon` defers a callback until after the other
+    ready inputs, so that they share entries, messages and syncs.
     """
 
     def __init__(
@@ -182,20 +182,20 @@ class Driver:
             logger=logger,
             remove=received.remove,
         )
-        self._node: RawNode | None = None  # until apply said where it stands
+        self._node: RawNode | None = None  # None until apply reports its applied index
         self._working = False
         self._is_scheduled = False
         self._proposed: list[HeldBatch] = []  # for the next `_work`
         self._worked_at = 0.0
         self._over = False  # `finish` or `restart` was called
-        self._installing = 0  # the index of the snapshot that the core wants in place of everything
+        self._installing = 0  # the index of the snapshot that the core has accepted
         self._advances = config.initial_election_tick_advance
         self._late_heartbeats = 0
         self._hands_over = False
 
     @property
     def membership(self) -> Membership:
-        """The members as far as the log was given out."""
+        """The membership as of the last entry released to apply."""
         return self._members.membership
 
     @property
@@ -205,10 +205,10 @@ class Driver:
             return self._log.hard_state.term, self._log.hard_state.commit
         return self._node.term, self._node.commit
 
-    # what arrives
+    # inputs
 
     def on_control(self, frames: Sequence[Frame]) -> None:
-        """What the member's other processes say apart from the streams; also call it when they granted credit."""
+        """Handles control frames from local processes. Also call it when they grant credit."""
         if self._over:
             return
         for frame in frames:
@@ -240,7 +240,7 @@ class Driver:
             self._work_soon()
 
     def on_data(self, frames: Sequence[Frame]) -> None:
-        """What the fronts and apply want proposed, or carried to the leader."""
+        """Handles proposals and leader-bound requests from the fronts and apply."""
         if self._over:
             return
         fresh: list[HeldBatch] = []
@@ -257,7 +257,7 @@ class Driver:
                 self._delivery.tell(*KEPT.unpack_from(frame.data, HEADER_BYTES))
                 done += 1
             elif kind == Kind.CHANGES:
-                if self._node is not None:  # else nobody can have asked
+                if self._node is not None:  # no request can precede the start
                     for ask in changes.asked(frame.data, HEADER_BYTES):
                         self._members.ask(self._node, ask)
             elif kind == Kind.FORWARDS:
@@ -274,23 +274,23 @@ class Driver:
         if fresh := self._gate.admit(fresh):
             self._delivery.be_busy()
             is_done = self._proposer.propose(self._node, fresh, ahead=may_end)
-        if not (is_done and may_end):  # else it would find nothing, and take as long as the rest
+        if not (is_done and may_end):  # otherwise it would find no work but double the cost
             self._work()
 
     @property
     def awaits_answers(self) -> bool:
-        """After `on_data`: whether a client waits for nothing but what apply is about to send here, or has sent."""
+        """After `on_data`: whether a client is waiting only for apply's responses to be forwarded."""
         return self._delivery.awaits_answers
 
     def on_messages(self, sender: int, messages: Sequence[Message]) -> None:
-        """Messages of another member, which the transport has made sure of."""
+        """Handles Raft messages from a peer that the transport has verified."""
         node = self._node
         if node is None or self._over:
             return
         for message in messages:
             assert message.sender == sender or message.type in (MessageType.PROP, MessageType.READ_INDEX)
             if message.type is MessageType.PROP:
-                if not changes.is_proposal(message.entries):  # in the log it would end every member, again and again
+                if not changes.is_proposal(message.entries):  # once logged, it would crash every member on each replay
                     self._logger.warn("dropped a malformed proposal", sender=f"{sender:x}")
                 elif message.entries[0][2] == EntryType.NORMAL:
                     until = self._now() + self._request_timeout_s
@@ -307,7 +307,7 @@ class Driver:
         self._work_soon()
 
     def on_forward(self, sender: int, payload: bytes) -> None:
-        """What another member's raft process sent beside the core's messages."""
+        """Handles a non-Raft payload from a peer."""
         node = self._node
         if node is None or self._over:
             return
@@ -315,21 +315,21 @@ class Driver:
         self._work()
 
     def on_unreachable(self, member: int) -> None:
-        """What was sent last to `member` may be lost."""
+        """Recent messages to `member` may be lost."""
         if self._node is not None:
             self._leadership.on_unreachable(member)
             self._node.report_unreachable(member)
             self._work_soon()
 
     def on_snapshot_sent(self, member: int, ok: bool) -> None:
-        """What became of a snapshot for `member`."""
+        """Reports the result of a snapshot transfer."""
         self._retention.on_sent(member)
         if self._node is not None and not self._over:
             self._node.report_snapshot(member, failed=not ok)
             self._work()
 
     def on_snapshot_received(self, message: Message) -> None:
-        """A snapshot is here, whole and on disk: the core says whether it is wanted."""
+        """Offers a complete, durable snapshot to the core."""
         assert message.snapshot is not None
         if self._node is not None and not self._over:
             self._node.step(message)
@@ -338,7 +338,7 @@ class Driver:
             self._received.refuse(message.snapshot.index)
 
     def on_removed(self) -> None:
-        """Another member says that this one was removed; it may never see the entry that says so."""
+        """A peer reports that this member was removed; the entry itself may never arrive."""
         if not self._over:
             self._over = True
             self._finish(REMOVED)
@@ -378,7 +378,7 @@ class Driver:
     # the core
 
     def _start(self, index: int, term: int, state: MembershipState) -> None:
-        """Apply stands at `index`: the log must know that entry and all after it."""
+        """Starts the core at apply's `index`. The WAL must hold that entry and all later ones."""
         assert self._node is None, "apply said twice where it stands"
         config = self._config
         if index < self._log.snapshot.index and self._received.is_decided():
@@ -417,7 +417,7 @@ class Driver:
         self._work()
 
     def _work(self) -> None:
-        """Does what the core wants done, until it wants nothing."""
+        """Processes Ready batches until none is left."""
         node = self._node
         if node is None or self._working or self._over:
             return
@@ -469,7 +469,7 @@ class Driver:
                 outgoing.append(message)
         if origins and len(outgoing) > 1 and outgoing[0].to not in origins:
             outgoing.sort(key=lambda message: message.to not in origins)
-        if outgoing:  # first: the followers' disks work beside this one's
+        if outgoing:  # send first, so that the followers sync in parallel
             self._transport.send(outgoing)
         if ready.read_states:
             for read in ready.read_states:
@@ -485,7 +485,7 @@ class Driver:
             node.applied(ready.committed)
 
     def _deliver(self, responses: Sequence[Message]) -> None:
-        """What the core wanted on disk is there, and this may be said now."""
+        """Delivers the responses whose state is now durable."""
         node = self._node
         assert node is not None
         outgoing: list[Message] = []
@@ -502,14 +502,14 @@ class Driver:
         self._work()
 
     def _say(self, level: LogLevel, text: str) -> None:
-        if not text.endswith("missing from unstable log; ignoring"):  # part of every write that overlaps another
+        if not text.endswith("missing from unstable log; ignoring"):  # normal for overlapping writes
             self._logger.log(LEVELS[level], text)
 
     def _send_replies(self, replies: Sequence[tuple[int, bytes]]) -> None:
         for process, reply in replies:
             self._forwards.send(process, reply)
 
-    # what is committed
+    # committed entries
 
     def _hand_out(self, node: RawNode, entries: list[Entry]) -> None:
         for entry in entries:
@@ -521,23 +521,23 @@ class Driver:
         self._delivery.hand_out(entries)
 
     def _keep_changes(self) -> None:
-        """Makes sure that changes of members which were executed are known to be committed after a crash, too."""
+        """Persists the commit index of applied membership changes, so that it survives a crash."""
         index = self._members.unkept
         if index and self._writer.keep_commit(index):
             self._members.on_kept()
 
     def _advance(self, node: RawNode) -> None:
-        """With others there, none of whom leads, a member just started need not wait a whole election timeout."""
+        """Shortens the first election timeout after startup if the cluster has no leader."""
         others = [member.ID for member in self.membership.voters() if member.ID != self._id]
         if any(self._transport.connected_since(member) is not None for member in others):
             self._advances = False
             for _ in range(election_ticks(self._config) - 2):
                 node.tick()
 
-    # the end
+    # shutdown
 
     def heartbeat_late(self, late_s: float) -> None:
-        """The clock ticked late, so the others may have thought that this leader is gone."""
+        """A tick was late, so followers may have suspected this leader."""
         if self._node is not None and self._node.leads and not self._node.is_singleton():
             self._late_heartbeats += 1
             self._logger.warn(
@@ -547,7 +547,7 @@ class Driver:
             )
 
     def hand_over(self) -> None:
-        """The member stops: another one should lead before it is gone (S50, S52)."""
+        """Transfers leadership before shutdown (S50, S52)."""
         node = self._node
         if node is None or not node.leads:
             self._logger.info("skipped leadership transfer; local server is not leader")
@@ -578,15 +578,15 @@ class Driver:
         return node.lead == NOBODY or self._proposer.holds_any or bool(self._proposed)
 
     def _snapshot_recorded(self, snapshot: Snapshot) -> None:
-        """The log begins behind the snapshot from now on, and so must everything else."""
+        """The WAL now starts after the snapshot, so all processes restart from it."""
         self._received.decide(snapshot.index)
         self._over = True
         self._restart(f"installing the snapshot at index {snapshot.index}")
 
-    # for the others
+    # status
 
     def state(self) -> dict[str, Any]:
-        """What Status, the health pages and the metrics show of raft."""
+        """Raft's state for Status, the health endpoints and metrics."""
         node = self._node
         term, commit = self.standing
         leader = node.lead if node is not None else NOBODY

@@ -1,4 +1,4 @@
-"""What raft carries for others: questions to the leader's apply, changes for the leader, and the replies to both."""
+"""Forwards lease queries and learner promotions to the leader through the raft process, and routes the replies."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ REPLIES: Final = b"a"
 CHANGE: Final = b"c"
 HOW_FAR: Final = b"h"
 EXECUTED: Final = b"e"
-"""First byte of what members send each other beside the core's messages."""
+"""The first byte of non-Raft payloads between peers."""
 
 
 _INDEX: Final = struct.Struct("<Q")
 
 
 class Forwarder:
-    """`ask` takes a change that another member passed on to this one, which leads. `executed` says how far this
-    member's apply is, `on_executed` hears it of another's."""
+    """The router of non-Raft peer traffic. `ask` receives a change forwarded to this leader. `executed` returns the
+    local applied index, and `on_executed` receives a peer's."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Forwarder:
         self._on_executed = on_executed
 
     def on_forward(self, node: RawNode, sender: int, payload: bytes) -> None:
-        """Something came from another member's raft process."""
+        """Handles a payload from a peer's raft process."""
         kind, body = payload[:1], payload[1:]
         if kind == READS:
             if node.leads:
@@ -72,7 +72,8 @@ class Forwarder:
             self._logger.warn("dropped an invalid message from a peer", sender=f"{sender:x}", kind=kind.hex())
 
     def reads(self, node: RawNode | None, payload: bytes) -> None:
-        """Of this member's fronts. Without a leader they are dropped: a front repeats them when it hears of one."""
+        """Forwards local fronts' queries. Without a leader they are dropped, and the front retries after an
+        election."""
         if node is None or node.lead == NOBODY:
             return
         if node.leads:
@@ -81,15 +82,15 @@ class Forwarder:
             self._transport.forward(node.lead, READS + payload)
 
     def ask_how_far(self, member: int) -> None:
-        """Asks another member how far its apply has executed the log."""
+        """Queries a peer's applied index."""
         self._transport.forward(member, HOW_FAR)
 
     def pass_on(self, leader: int, ask: ChangeRequest) -> None:
-        """A change that only the leader decides."""
+        """Forwards a change that only the leader can decide."""
         self._transport.forward(leader, CHANGE + ask.batch)
 
     def replies(self, payload: bytes) -> None:
-        """Of this member's apply, to where the questions came from."""
+        """Routes the local apply's replies to their origin."""
         member, _, _ = FORWARD.unpack_from(payload)
         if member == self._id:
             self._deliver(payload)
@@ -97,12 +98,12 @@ class Forwarder:
             self._transport.forward(member, REPLIES + payload)
 
     def answer(self, ask: ChangeRequest, reply: bytes) -> None:
-        """Answers a change where it was asked for."""
+        """Routes the reply to a change to its origin."""
         batch = next(iter(batches(ask.batch)))
         self.replies(FORWARD.pack(batch.member, batch.incarnation, ask.origin) + reply)
 
     def refuse(self, process: int, first_sequence: int, count: int, status: Status) -> None:
-        """Answers requests of one of this member's processes that were not logged."""
+        """Fails a local process's requests that were not logged."""
         self.send(process, _errors(first_sequence, count, status))
 
     def reject(self, batch: Batch, status: Status) -> None:
@@ -114,7 +115,8 @@ class Forwarder:
             self.replies(address + _errors(batch.first_sequence, batch.size, status))
 
     def send(self, process: int, replies: bytes) -> None:
-        """Nothing bounds what other members answer a front; what it does not take is lost, and it ends the request."""
+        """Peers' replies are not flow-controlled, so they are dropped if the front has no credit, and time out
+        there."""
         if self._links.outlet(process, Kind.REPLIES).open():
             self._links.send(process, Kind.REPLIES, replies)
         else:

@@ -1,7 +1,4 @@
-"""What other members ask of this one's store: its hash, which apply alone can tell.
-
-Raft asks apply as fronts do, by a READS frame, and gets REPLIES.
-"""
+"""Relays peers' HashKV requests (corruption checks) from the raft process to apply, as READS frames."""
 
 from __future__ import annotations
 
@@ -17,13 +14,13 @@ from kvorum.node.links.requests import REPLY, Op, pack_read
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 
 ASKS_MAX: Final = 8
-"""Hashes that are asked for at the same time: each reads the whole store. At it: `too many requests`."""
+"""Limit on concurrent hashes, each of which reads the whole store. Further ones get `too many requests`."""
 
 Done = Callable[[PeerHash | Status], None]
 
 
 class HashRequests:
-    """Asks under way, by their sequence."""
+    """The hash requests in flight, by sequence."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
@@ -32,7 +29,7 @@ class HashRequests:
         links.open(Process.APPLY, Kind.REPLIES)
 
     def ask(self, revision: int, done: Done) -> None:
-        """Calls `done` once with the hash at `revision` (0: the current one), or with why there is none."""
+        """Calls `done` once with the hash at `revision` (0: current) or an error."""
         if len(self._asks) >= ASKS_MAX:
             done(errors.REQUEST_TOO_MANY_REQUESTS)
             return
@@ -42,7 +39,7 @@ class HashRequests:
         self._links.send(Process.APPLY, Kind.READS, pack_read(Op.HASH_KV, self._last, question))
 
     def take(self, frames: Sequence[Frame]) -> Sequence[Frame]:
-        """Hands on what apply answers; the other frames are returned."""
+        """Consumes apply's replies and returns the other frames."""
         if not self._asks:
             return frames
         others: list[Frame] = []

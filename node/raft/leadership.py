@@ -1,7 +1,7 @@
-"""Who leads, as raft tells the member's other processes; and how far anybody may rely on it.
+"""Announces leadership from raft to the member's other processes, and maintains the leader lease.
 
-Two questions are put to a quorum, both as a read index of raft's own: up to where must this member catch up before it
-answers anything (once), and does this member, which leads, still lead (at every tick: `LEADING`).
+Raft issues its own ReadIndex requests for two purposes: once at startup, to find the index that the member must apply
+before serving, and at every tick on the leader, to confirm leadership (`LEADING`).
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from kvorum.node.raft.read_context import OWN, ReadContext
 from kvorum.telemetry.log import Logger
 
 NEVER: Final = (1 << 64) - 1
-"""As an index: none is high enough."""
+"""An index that is never reached."""
 
 MAX_OWN_READS: Final = 64
-"""Questions under way; without a quorum the oldest is forgotten."""
+"""Limit on internal ReadIndex requests in flight; without a quorum the oldest is dropped."""
 
 NEAR_S: Final = 0.0015
 NEAR_MEMORY_S: Final = 600.0
@@ -28,10 +28,10 @@ NEAR_MEMORY_S: Final = 600.0
 
 
 class Leadership:
-    """What apply and the fronts were told last, and the grant of solo reads.
+    """The leadership state last announced to apply and the fronts, and the grant of local reads.
 
-    While this member is the only voter apply answers linearizable reads itself, on a grant. Before anybody else can
-    vote the grant is taken back, and apply has said so.
+    In a single-voter cluster the grant lets apply serve linearizable reads without ReadIndex. It is revoked, and apply
+    acknowledges that, before another member can vote.
     """
 
     def __init__(
@@ -48,15 +48,15 @@ class Leadership:
         self._receivers = (Process.APPLY, *fronts)
         self._now = now
         self._logger = logger
-        # The others' lease begins when they hear of the leader; their clocks count whole ticks, and may be fast.
+        # A follower's timeout starts when it hears from the leader, but counts whole ticks on a possibly fast clock.
         self._lease_s = config.election_timeout_s - 2 * config.heartbeat_interval_s
         self._told: tuple[int, int, int, bool] | None = None  # term, leader, catch_up_to, solo
         self._catch_up_to: int | None = None
-        self._asked: dict[int, tuple[float, int]] = {}  # number -> when, and the term led then
+        self._asked: dict[int, tuple[float, int]] = {}  # request number -> (send time, term as leader)
         self._number = 0
-        self._grant_from = 0  # no grant before this entry was given out
+        self._grant_from = 0  # no grant before this entry is released to apply
         self.granted = False
-        """Apply may answer reads on a grant."""
+        """Apply holds the grant."""
         self.leaders_seen = 0
         self._near_until = 0.0
         self._outage_until: dict[int, float] = {}
@@ -74,16 +74,16 @@ class Leadership:
         self._outage_until[member] = now + self._lease_s
 
     def must_ask(self, node: RawNode) -> bool:
-        """Whether it is not known yet how far this member must catch up, though there is a leader to ask."""
+        """Whether there is a leader but the catch-up index is still unknown."""
         return self._catch_up_to is None and node.lead != NOBODY and not self._asked
 
     def tick(self, node: RawNode) -> None:
-        """Asks again: what was asked before may be lost."""
+        """Retries, because earlier requests may be lost."""
         if node.lead != NOBODY and (self._catch_up_to is None or (node.leads and not node.is_alone())):
             self.ask(node)
 
     def ask(self, node: RawNode) -> None:
-        """Puts both questions."""
+        """Sends a ReadIndex request that serves both purposes."""
         self._number += 1
         if len(self._asked) >= MAX_OWN_READS:
             del self._asked[next(iter(self._asked))]
@@ -91,10 +91,10 @@ class Leadership:
         node.read_index(self._context.pack(self._number | OWN))
 
     def on_read_index(self, node: RawNode, index: int, context: bytes) -> None:
-        """A quorum confirmed that every entry committed when this was asked has an index up to `index`."""
+        """Handles the response to an internal ReadIndex request."""
         number = self._context.number(context)
         if number is None:
-            return  # asked before this generation
+            return  # from an earlier generation
         if not number & OWN:
             self._links.send_control(Process.APPLY, Kind.READ_INDEX, READ_INDEX.pack(number, index))
             return
@@ -111,7 +111,7 @@ class Leadership:
             self._links.send_control(Process.APPLY, Kind.LEADING, LEADING.pack(term, until))
 
     def announce(self, node: RawNode, handed: int) -> bool:
-        """Tells who leads, if that is news; `handed` is the last entry given out. Returns whether it is another."""
+        """Announces any change; `handed` is the last index released to apply. Returns whether the leader changed."""
         lead = node.lead
         before = self._told
         if before is None and lead == NOBODY:
@@ -120,7 +120,7 @@ class Leadership:
             return False
         solo = node.leads and handed >= self._grant_from and node.is_alone() and node.committed_in_term
         if solo and not self.granted and self._catch_up_to is not None:
-            # another voter, gone now, may have answered for entries that apply was given and has not executed
+            # A removed voter may have acknowledged entries that apply has not executed yet.
             self._catch_up_to = max(self._catch_up_to, handed)
         catch_up_to = NEVER if self._catch_up_to is None else self._catch_up_to
         now = (node.term if lead != NOBODY else 0, lead, catch_up_to, solo)
@@ -144,15 +144,15 @@ class Leadership:
         return True
 
     def take_grant_back(self) -> None:
-        """From the next `announce` on; what must not happen before apply knows waits for `grant_returned`."""
+        """Revokes the grant at the next `announce`. Dependent work waits for `grant_returned`."""
         self._grant_from = NEVER
 
     def grant_returned(self) -> None:
-        """Apply answers no more reads on the grant that was taken back last."""
-        if self._told is not None and not self._told[3]:  # else it was given another one meanwhile
+        """Apply has acknowledged the latest revocation."""
+        if self._told is not None and not self._told[3]:  # otherwise it was granted again meanwhile
             self.granted = False
 
     def allow_grant(self, node: RawNode) -> None:
-        """No change waits any more: there may be a new grant when the log's last entry is given out."""
+        """No change is pending, so a new grant is allowed once the last entry is released to apply."""
         if self._grant_from == NEVER and not self.granted:
             self._grant_from = node.last_index

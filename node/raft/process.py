@@ -1,4 +1,4 @@
-"""The raft process of a member: the event loop, the sockets, the clock and the disk's threads around `Driver`."""
+"""The raft process: provides `Driver` with its event loop, sockets, clock and disk threads."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from kvorum.runtime.lifeline import Lifeline
 from kvorum.telemetry.log import Logger
 
 LATE_TICKS: Final = 2
-"""A heartbeat so many intervals late is told to the operator: the machine is too busy, or the timeouts too short."""
+"""A heartbeat this many intervals late is logged: the machine is overloaded or the timeouts are too short."""
 
 
 class LogThreads:
-    """`Disk` of the driver: one thread waits for the log's disk, another one makes and removes its files."""
+    """The driver's `Disk`: one thread syncs the WAL, another creates and removes segments."""
 
     def __init__(self, log: WriteAheadLog, loop: asyncio.AbstractEventLoop, logger: Logger) -> None:
         self._log = log
@@ -53,7 +53,7 @@ class LogThreads:
         self._housekeeping = ThreadPoolExecutor(1, "wal")
 
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
-        """See `Disk`. What `done` raises ends the process, as does a disk that cannot say that it keeps the log."""
+        """See `Disk`. A failed sync or an exception from `done` terminates the process."""
         self._syncs.put(done)
 
     def _run_syncs(self) -> None:
@@ -67,7 +67,7 @@ class LogThreads:
             self._loop.call_soon_threadsafe(done, error, time.monotonic() - began)
 
     def run(self, work: Callable[[], None]) -> None:
-        """See `Disk`. A full disk is met again, and answered, by the next append."""
+        """See `Disk`. The next append detects and handles a full disk."""
 
         def done(future: Future[None]) -> None:
             error = future.exception()
@@ -77,14 +77,14 @@ class LogThreads:
         self._housekeeping.submit(work).add_done_callback(done)
 
     def close(self) -> None:
-        """Waits for what is under way."""
+        """Waits for the work in progress."""
         self._syncs.put(None)
         self._sync_thread.join()
         self._housekeeping.shutdown()
 
 
 class SnapshotFiles:
-    """`ReceivedSnapshots` of the driver."""
+    """The driver's `ReceivedSnapshots` on the real file system."""
 
     def __init__(self, receiver: SnapshotReceiver, snap_path: str) -> None:
         self._receiver = receiver
@@ -109,7 +109,7 @@ class SnapshotFiles:
 
 
 class RaftProcess:
-    """The shell: what arrives goes to the driver, and the clock ticks."""
+    """The I/O shell that feeds frames and ticks to the driver."""
 
     def __init__(
         self,
@@ -218,7 +218,7 @@ class RaftProcess:
         late_s = now - self._next_tick_at
         if late_s > LATE_TICKS * self._interval_s:
             self.driver.heartbeat_late(late_s)
-            self._next_tick_at = now  # ticks that were missed are not made up for: nothing was heard meanwhile
+            self._next_tick_at = now  # skip missed ticks: no messages were received during them either
         self._next_tick_at += self._interval_s
         self._timer = self._loop.call_at(self._next_tick_at, self._on_tick)
         try:
@@ -227,7 +227,7 @@ class RaftProcess:
             self._fail(error)
 
     async def stop(self) -> None:
-        """Hands leadership on, then lets go of everything; what was appended and promised is on disk already."""
+        """Transfers leadership, then releases all resources. Acknowledged entries are already durable."""
         self.driver.hand_over()
         transfers = self.driver.handing_over
         give_up_at = self._loop.time() + self._child.config.election_timeout_s
@@ -247,7 +247,7 @@ HAND_OVER_LOOK_S: Final = 0.005
 
 
 def main(child: ChildContext) -> None:
-    """Runs the raft process until the supervisor says stop."""
+    """Runs the raft process until the supervisor stops it."""
     sys.setswitchinterval(THREAD_SWITCH_S)
     malloc.keep_large_buffers()  # a batch of 1 MiB to a member costs 0.4 ms instead of 1.8
     activity = DiskActivity()

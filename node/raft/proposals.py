@@ -1,7 +1,7 @@
-"""Proposals on their way into the log: gathered into entries, and held while nobody could take them.
+"""The raft process's proposal queue: holds batches until they can be proposed, and packs them into entries.
 
-A proposal is proposed once. One that was handed to the core may be lost with its leader; whoever asked is told by the
-request timeout that its outcome is unknown. One that is still here was given to nobody, so it can wait.
+A batch is proposed at most once. After that it can be lost with the leader, and the client gets a timeout with an
+unknown outcome. Until then it can safely wait.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
 
 MAX_HELD_BYTES: Final = 64 << 20
-"""What waits for a leader; beyond it proposals are refused."""
+"""Limit on proposals waiting for a leader; further ones are rejected."""
 
 
 class HeldBatch(NamedTuple):
-    """A batch of requests. `sender`: the process of this member that asked, 0 for another member."""
+    """A queued batch of requests. `sender` is the local process, or 0 for a peer."""
 
     until: float
     sender: int
@@ -26,7 +26,7 @@ class HeldBatch(NamedTuple):
 
 
 class Proposals:
-    """Batches that wait, oldest first."""
+    """A FIFO queue of batches."""
 
     def __init__(self) -> None:
         self._held: deque[HeldBatch] = deque()
@@ -39,7 +39,7 @@ class Proposals:
         return iter(self._held)
 
     def hold(self, batch: HeldBatch) -> bool:
-        """Keeps a batch; False when too much waits already."""
+        """Queues a batch; returns False if the queue is full."""
         if self.held_bytes >= MAX_HELD_BYTES:
             return False
         self._held.append(batch)
@@ -47,12 +47,12 @@ class Proposals:
         return True
 
     def forget(self, sender: int) -> None:
-        """Nothing that this process asked for waits any more."""
+        """Drops all queued batches of this process."""
         self._held = deque([batch for batch in self._held if batch.sender != sender])
         self.held_bytes = sum([len(batch.data) for batch in self._held])
 
     def take(self, now: float) -> list[HeldBatch]:
-        """Everything that waits and is not too old: whoever waited longer was told that its time is over."""
+        """Removes and returns the queued batches, except those whose requests have timed out."""
         batches = [batch for batch in self._held if batch.until > now]
         self._held.clear()
         self.held_bytes = 0

@@ -1,4 +1,4 @@
-"""What becomes of a proposal: logged at once, handed to the consensus core, held for a while, or refused."""
+"""Admits proposals in the raft process: writes them directly, passes them to the core, queues or rejects them."""
 
 from __future__ import annotations
 
@@ -19,20 +19,19 @@ from kvorum.node.raft.writer import LogWriter
 from kvorum.telemetry.log import Logger
 
 MAX_BACKLOG_BYTES: Final = 64 << 20
-"""Committed entries that apply has no credit for; beyond it, what is proposed is refused. They wait in the log's files,
-but their clients have long given up, and a member that comes back must work them all off. What is urgent is taken up to
-twice as much."""
+"""Limit on committed entries that apply has no credit for. Above it proposals are rejected, because their clients would
+time out and a restart would have to replay them all. Urgent proposals have twice the limit."""
 
 ENTRY_ROOM_BYTES: Final = 128
-"""What an entry takes in the log beside its data, and the hard state that may come with it."""
+"""The WAL overhead of an entry, including a possible hard state record."""
 
 AHEAD_BYTES: Final = 4096
-"""A batch up to this size is executed while the disk writes it: its few clients wait for both. Of larger ones apply has
-one to execute while the next is written, and it should read for others meanwhile."""
+"""A batch up to this size is executed speculatively during its sync, since its few clients wait for both. Larger
+batches already overlap with the next sync, and apply should stay free for reads."""
 
 
 class Proposer:
-    """`refuse(process, first sequence, requests, status)` answers requests of this member that were not logged."""
+    """The proposal path. `refuse(process, first sequence, requests, status)` fails local requests."""
 
     def __init__(
         self,
@@ -59,11 +58,11 @@ class Proposer:
         return bool(self._held)
 
     def forget(self, sender: int) -> None:
-        """Nothing that this process asked for waits any more."""
+        """Drops all queued batches of this process."""
         self._held.forget(sender)
 
     def must_retry(self, node: RawNode) -> bool:
-        """Whether proposals wait that could be made now."""
+        """Whether queued proposals can proceed now."""
         return (
             self._held.held_bytes > 0
             and node.lead != NOBODY
@@ -85,14 +84,14 @@ class Proposer:
         self._batching.on_commit(commit, self._held)
 
     def propose(self, node: RawNode | None, fresh: list[HeldBatch], *, ahead: bool = False) -> bool:
-        """Proposes what waited and `fresh`, in this order, or lets it wait. Returns whether all of it is committed
-        already, by a sole voter, so that the core wants nothing done for it.
+        """Proposes the queued batches and then `fresh`, or queues them. Returns True if a single voter has already
+        committed them all, so that the core has no work.
 
-        With `ahead` apply may be given it before the disk has it.
+        `ahead` allows speculative execution before the sync.
         """
         held = self._held
         if node is None or node.lead == NOBODY or node.lead_transferee != NOBODY:
-            # What apply asks for of its own is right under this leader only: the next may have renewed the lease.
+            # Apply's proposals are valid only under this leader: the next may have renewed the lease.
             self._hold([batch for batch in fresh if batch.sender != Process.APPLY])
             return False
         if not node.leads:
@@ -117,7 +116,7 @@ class Proposer:
                 return True
         if (
             node.leads
-            # With others there what finds no room is proposed once: if they take it, one of them should lead.
+            # In a cluster, propose once despite a full disk: if the followers commit it, one of them should lead.
             and (self._writer.stalled or node.is_singleton())
             and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_ROOM_BYTES * len(data))
         ):
@@ -143,7 +142,7 @@ class Proposer:
             return
         delivery = self._delivery
         is_ahead = is_ahead and delivery.hand_ahead(entries)
-        node.kept_alone(entries)  # it will be before anybody can ask: if the disk fails, this process ends
+        node.kept_alone(entries)  # synced before any other input; a failed sync terminates the process
         self._writer.sync_alone()
         if is_ahead:
             delivery.confirm(entries)
@@ -156,10 +155,7 @@ class Proposer:
                 self._refuse([batch], errors.REQUEST_TOO_MANY_REQUESTS)
 
     def _refuse(self, refused: Sequence[HeldBatch], status: Status) -> None:
-        """Answers proposals that were not logged.
-
-        Those of other members are dropped: their fronts end them by the request timeout.
-        """
+        """Fails proposals that were not logged. Those of peers are dropped and time out at their fronts."""
         for held in refused:
             if held.sender:
                 for batch in batches(held.data):

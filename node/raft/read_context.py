@@ -1,4 +1,4 @@
-"""The contexts under which a member asks for read indices: unique in the life of the cluster."""
+"""Encodes the contexts of a member's ReadIndex requests, which are unique for the lifetime of the cluster."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Final
 _CONTEXT: Final = struct.Struct("<QQQ")
 
 OWN: Final = 1 << 63
-"""Bit of a number: raft asks for itself, not for apply."""
+"""Set in the number of raft's own requests, as opposed to apply's."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadContext:
-    """(member, incarnation) of who asks, with a number that it never uses twice."""
+    """The codec for contexts: the requester's member ID and incarnation, and a unique request number."""
 
     member: int
     incarnation: int
 
     def pack(self, number: int) -> bytes:
-        """The context of an ask."""
+        """The context of a request."""
         return _CONTEXT.pack(self.member, self.incarnation, number)
 
     def number(self, context: bytes) -> int | None:
-        """The number of an ask of this generation; None for any other."""
+        """The request number, or None if the context is not from this generation."""
         if len(context) != _CONTEXT.size:
-            return None  # another member made it up
+            return None  # a malformed context from a peer
         member, incarnation, number = _CONTEXT.unpack(context)
         return number if (member, incarnation) == (self.member, self.incarnation) else None

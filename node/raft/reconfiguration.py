@@ -1,7 +1,6 @@
-"""How a member's raft process changes who belongs to the cluster, and follows what was agreed.
+"""Runtime reconfiguration in the raft process: checks, proposes and applies membership changes.
 
-`changes.py` has the rules, `node/membership.py` the members; here is their order in time: a change is asked for,
-examined, proposed as an entry of its own, and executed where the log has it.
+Each change is a separate log entry. The rules are in `changes.py` and the member list in `node/membership.py`.
 """
 
 from __future__ import annotations
@@ -39,20 +38,20 @@ from kvorum.pb.rpc_pb2 import MoveLeaderRequest
 from kvorum.telemetry.log import Logger
 
 REMOVED_STAYS_S: Final = 1.0
-"""A removed member goes on so long, so that the others learn of its removal (M18)."""
+"""A removed member keeps running this long, so that the others learn of the removal (M18)."""
 
 MAX_QUEUE: Final = 100
-"""Changes that wait at a leader; beyond it they are dropped."""
+"""Limit on changes queued at the leader; further ones are dropped."""
 
 Reply = Callable[[ChangeRequest, bytes], None]
-"""Takes a packed reply to where the change was asked for."""
+"""Routes a packed reply to the origin of a change."""
 
 
 class Reconfiguration:
-    """The members as far as entries were given out, and the changes under way.
+    """Raft's copy of the membership, as of the last entry released to apply, and the changes in flight.
 
-    `remotes` are the other members as far as they are known before the log tells who they are. `answer` takes packed
-    replies to where a change was asked for, `pass_on` a change to the leader.
+    `remotes` are the peers known before the log supplies the membership. `answer` routes a reply to the change's
+    origin; `pass_on` forwards a change to the leader.
     """
 
     def __init__(
@@ -78,18 +77,18 @@ class Reconfiguration:
         self._answer = answer
         self._pass_on = pass_on
         self.membership = Membership()
-        self._states: deque[tuple[int, ConfState]] = deque()  # configurations, and from which entry on they hold
-        self._queue: deque[tuple[float, Message]] = deque()  # of a leader: changes that wait for their turn
+        self._states: deque[tuple[int, ConfState]] = deque()  # (first index, configuration)
+        self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
         self._transfers = Transfers()
         self._removed_at: float | None = None
         self.unkept = 0
-        """The last change executed, if it is not known to be on disk that it is committed; else 0."""
-        self._told_removed: Collection[int] = ()  # what the transport was told
+        """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
+        self._told_removed: Collection[int] = ()  # last passed to the transport
         self._promoted = 0
-        self._not_promoted: dict[str, int] = {}  # by the API's message
+        self._not_promoted: dict[str, int] = {}  # by error message
 
     def start(self, index: int, state: MembershipState) -> ConfState:
-        """Apply executed everything up to `index`, and has these members."""
+        """Starts from apply's `index` and membership."""
         self.membership = Membership.restore(state)
         conf_state = self.membership.conf_state()
         self._states.append((index, conf_state))
@@ -97,7 +96,7 @@ class Reconfiguration:
         return conf_state
 
     def state_at(self, index: int) -> ConfState:
-        """The configuration as of an entry that was given out; nobody will ask for an earlier one."""
+        """The configuration at a released entry. Later calls must not use a lower index."""
         states = self._states
         while len(states) > 1 and states[1][0] <= index:
             states.popleft()
@@ -105,7 +104,7 @@ class Reconfiguration:
 
     @property
     def last_change(self) -> int:
-        """The entry that made the configuration what it is."""
+        """The index of the last configuration change."""
         return self._states[-1][0]
 
     @property
@@ -115,9 +114,9 @@ class Reconfiguration:
         return member is not None and member.isLearner
 
     def execute(self, node: RawNode, entry: Entry) -> None:
-        """A membership entry is committed: the core, the transport and the list of members follow it.
+        """Applies a committed membership entry to the core, the transport and the member list.
 
-        Members that it removed are told so when `on_kept` is called.
+        Removed members are notified by `on_kept`.
         """
         _, index, type_, data = entry
         membership = self.membership
@@ -134,7 +133,7 @@ class Reconfiguration:
                 if ask.op == Op.MEMBER_PROMOTE and node.leads:
                     self._count_promotion(refusal)
                 if refusal is not None:
-                    return  # every member refuses it; apply answers why
+                    return  # rejected on every member; apply returns the error
                 membership.execute(ask.op, change)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
@@ -147,10 +146,10 @@ class Reconfiguration:
                 node.transfer_leader(to)
 
     def on_kept(self) -> None:
-        """What was executed so far stays so whatever happens to this member: whoever was removed may hear of it.
+        """The applied changes are durably committed, so removed members may be notified.
 
-        Hearing it they end, and their votes are lost. Where two members voted, and one of them is removed, the other
-        one needs that vote until it knows of the removal; so only that one tells, and nobody who learns from it.
+        A notified member exits and its vote is lost. If one of two voters is removed, the other needs that vote until
+        it knows of the removal, so only that voter notifies, and its learners do not.
         """
         self.unkept = 0
         if not (self._sole_voter_left and self.is_learner):
@@ -162,7 +161,7 @@ class Reconfiguration:
         return len(list(self.membership.voters())) == 1
 
     def _tell_transport(self) -> None:
-        # One that joins is given the log from its beginning, by members that its first entries do not know yet.
+        # A joining member replays the log from the start, where the sending members may not appear yet.
         membership = self.membership
         others = {member: urls for member, urls in self._remotes.items() if not membership.is_removed(member)}
         others |= {member.ID: tuple(member.peerURLs) for member in membership.members() if member.ID != self._id}
@@ -170,17 +169,17 @@ class Reconfiguration:
 
     @property
     def is_over(self) -> bool:
-        """This member was removed, and the others had their time to learn of it.
+        """Whether this member was removed and may now exit.
 
-        Of several voters that are left, a quorum of those before can elect without this one. A sole one may need its
-        vote, so this one goes on until that one says that it was removed.
+        If several voters remain, they are a quorum of the old configuration. A single remaining voter may need this
+        member's vote, so this member runs until that voter confirms the removal.
         """
         return self._removed_at is not None and self._now() >= self._removed_at and not self._sole_voter_left
 
     def successor(self, node: RawNode, among: Collection[int] | None = None) -> int | None:
-        """To whom a leader hands its leadership: the voter that has most of the log, of those it is connected with.
+        """The best transferee: the connected voter with the highest match index, then the oldest connection.
 
-        Of equals the one connected longest. `among`: nobody else comes into question.
+        `among` restricts the candidates.
         """
         best: tuple[int, float] | None = None
         successor = None
@@ -193,10 +192,10 @@ class Reconfiguration:
                 best, successor = rank, member
         return successor
 
-    # what is asked for
+    # requests
 
     def ask(self, node: RawNode, ask: ChangeRequest) -> None:
-        """A front of this member, or of another one that passes it on, wants the members or the leader changed."""
+        """Handles a membership change or leadership transfer from a local front or a peer."""
         if ask.op == Op.MOVE_LEADER:
             self._move_leader(node, ask)
         elif ask.op == Op.MEMBER_PROMOTE and not node.leads and node.lead != NOBODY:
@@ -222,7 +221,7 @@ class Reconfiguration:
             self._not_promoted[refusal.message] = self._not_promoted.get(refusal.message, 0) + 1
 
     def figures(self) -> MetricValues:
-        """What is published of members and of changes of them."""
+        """The membership metrics."""
         return {
             "etcd_server_is_learner": int(self.is_learner),
             "etcd_server_learner_promote_successes": self._promoted,
@@ -254,10 +253,10 @@ class Reconfiguration:
             self._refuse(ask, errors.LEADER_CHANGED)
 
     def propose(self, node: RawNode, message: Message) -> bool:
-        """Proposes a change, of this member or of another: a leader lets it wait while another one is under way (the
-        core would put an empty entry in its place), and until apply has returned its grant.
+        """Proposes a local or forwarded change. The leader queues it while another is in flight (the core would replace
+        it with an empty entry) and until apply has returned its grant.
 
-        Returns False if nobody takes it.
+        Returns False if it is dropped.
         """
         if node.leads:
             self._leadership.take_grant_back()
@@ -272,8 +271,8 @@ class Reconfiguration:
         return True
 
     def propose_next(self, node: RawNode) -> None:
-        """The change that waited longest, if it may go now. What waited at a leader that was deposed is dropped: who
-        asked is told by the request timeout that the outcome is unknown."""
+        """Proposes the oldest queued change if possible. A deposed leader drops its queue, and those requests time
+        out."""
         queue = self._queue
         if queue and not node.leads:
             queue.clear()
@@ -303,11 +302,11 @@ class Reconfiguration:
             self._transfers.wait(target, ask, self._now() + self._request_timeout_s)
 
     def on_leader(self, node: RawNode) -> list[tuple[int, bytes]]:
-        """Another member leads: replies to the fronts that wanted that."""
+        """Returns the replies to the MoveLeader calls that a leader change completes."""
         return self._transfers.on_leader(node.lead) if self._transfers else []
 
     def late_transfers(self, node: RawNode) -> list[tuple[int, bytes]]:
-        """Replies to the fronts whose wish did not come true; the core gives up after an election timeout."""
+        """Returns the replies to timed-out MoveLeader calls; the core aborts after an election timeout."""
         if not self._transfers:
             return []
         given_up = node.leads and node.lead_transferee == NOBODY

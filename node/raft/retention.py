@@ -1,4 +1,4 @@
-"""How much of the log is kept, and what a member that needs more than that is sent: a checkpoint of the store."""
+"""Raft log compaction and WAL retention, and store checkpoints for followers that need compacted entries."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ enough, since one entry can take megabytes."""
 
 
 class Retention:
-    """The log's snapshots and compaction, and the checkpoints for others. `remove` deletes one that has served."""
+    """The manager of Raft snapshots, log compaction and outgoing checkpoints. `remove` deletes a checkpoint."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Retention:
         """The log as the core reads it."""
 
     def on_flushed(self, flushed: int) -> None:
-        """The store is on disk up to `flushed`: what the log needs no more may go."""
+        """The store is durable up to `flushed`, so the log can be compacted."""
         self._flushed = flushed
         self._trim()
 
@@ -100,7 +100,7 @@ class Retention:
         return True
 
     def _offer(self, least_index: int) -> Snapshot | None:
-        """For a member that lags behind the log. It refuses one whose configuration does not name it.
+        """The snapshot for a lagging follower, which rejects one whose configuration does not include it.
 
         A checkpoint that holds the log above its size limit is not offered again: a member that fails every transfer
         would pin the log forever.
@@ -108,19 +108,19 @@ class Retention:
         return self._outgoing.snapshot(self._now(), max(least_index, self._members.last_change, self._excess_index()))
 
     def ask_apply(self) -> None:
-        """Has apply make a checkpoint, if the core wanted one that is not there."""
+        """Requests a checkpoint from apply if the core needs one."""
         number = self._outgoing.ask()
         if number is not None:
             self._links.send_control(Process.APPLY, Kind.CHECKPOINT_ASK, CHECKPOINT_ASK.pack(number))
 
     def on_checkpoint(self, payload: bytes) -> None:
-        """Apply made one, or could not."""
+        """Handles apply's checkpoint or error."""
         snapshot = self._outgoing.on_checkpoint(payload, self._now())
         if snapshot is None:
             self._logger.warn("failed to create a snapshot for a lagging follower", error=self._outgoing.failure)
 
     def send(self, message: Message) -> None:
-        """The core's SNAP leaves, and the checkpoint with it."""
+        """Sends the core's SNAP message with its checkpoint."""
         assert message.snapshot is not None
         path = self._outgoing.begin(message.snapshot, message.to)
         index = message.snapshot.index
@@ -128,11 +128,11 @@ class Retention:
         self._transport.send_snapshot(message, path)
 
     def on_sent(self, member: int) -> None:
-        """It has arrived, or failed."""
+        """The transfer has succeeded or failed."""
         self._outgoing.end(member, self._now())
 
     def tick(self) -> None:
-        """Lets go of checkpoints that nobody needs any more."""
+        """Removes unused checkpoints."""
         for path in self._outgoing.expire(self._now()):
             self._disk.run(partial(self._remove, path))
             self._trim()

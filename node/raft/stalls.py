@@ -21,7 +21,7 @@ from kvorum.telemetry.log import Logger
 
 
 class StallDetector:
-    """`ask` asks another member how far its apply is; `on_executed` takes the answers."""
+    """The leader's stall monitor. `ask` queries a peer's applied index; `on_executed` receives the response."""
 
     def __init__(
         self,
@@ -42,12 +42,12 @@ class StallDetector:
         self._now = now
         self._logger = logger
         self._ask = ask
-        self._stands_at = 0  # the last entry that apply executed, when the others were asked
-        self._ahead: dict[int, float] = {}  # since when the others are known to have executed more
+        self._stands_at = 0  # the applied index when the peers were queried
+        self._ahead: dict[int, float] = {}  # since when each peer is known to be ahead
         self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
 
     def tick(self, node: RawNode) -> None:
-        """A heartbeat interval has passed, and this member leads."""
+        """Called once per heartbeat interval on the leader."""
         delivery = self._delivery
         if self._writer.stalled and node.commit > self._log.last_index:
             why = "no disk space for the WAL"
@@ -66,7 +66,7 @@ class StallDetector:
             node.transfer_leader(to)
 
     def on_executed(self, member: int, index: int) -> None:
-        """The apply of another member has executed the log up to `index`, or further."""
+        """A peer has applied at least `index`."""
         if index > self._stands_at:
             self._ahead.setdefault(member, self._now())
 

@@ -1,7 +1,7 @@
-"""A member's log at its start: opened or made, and held against what apply has.
+"""Raft startup: opens or creates the WAL and checks it against the store's applied index.
 
-A new group's log begins with its founding, the same entry for every founder, so that all of them agree on it without a
-vote. A member that joins later begins with nothing and is sent everything.
+A new cluster's log starts with a bootstrap entry that is identical on all initial members, so it needs no vote. A
+member that joins later starts with an empty log.
 """
 
 from __future__ import annotations
@@ -36,29 +36,29 @@ from kvorum.telemetry.log import Logger
 READ_BYTES: Final = 1 << 20
 
 NO_INCARNATION: Final = 0
-"""Nobody waits for the answers to what the start itself writes."""
+"""For entries written at startup, whose responses no client awaits."""
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 MAX_INFLIGHT_MESSAGES: Final = 256
 MAX_INFLIGHT_BYTES: Final = 16 << 20
-"""To one member: half of what the transport queues for it before it drops, so that in order it drops nothing. It fills
-a gigabit network with a round trip of 100 ms."""
+"""Per follower: half the transport's queue limit, so that nothing is normally dropped. It saturates 1 Gbit/s at an RTT
+of 100 ms."""
 
 MAX_UNCOMMITTED_BYTES: Final = 64 << 20
 
 RETRY_S: Final = 1.0
-"""A log that could not be opened for want of room on the disk is tried again after this."""
+"""Retry interval for opening the WAL on a full disk."""
 
 
 class Stopped(Exception):
-    """The supervisor said stop before the log could be opened."""
+    """The supervisor requested a stop before the WAL was open."""
 
 
 def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None = None) -> WriteAheadLog:
-    """The member's log; a new one when there is none.
+    """Opens the WAL, or creates it if there is none.
 
-    Raises LogDamaged, LogLocked, LogMismatch and OSError; LogFull when a new one finds no room. One that exists waits
-    for it, and raises Stopped if it waits in vain.
+    Raises LogDamaged, LogLocked, LogMismatch and OSError. On a full disk, creating raises LogFull, while opening waits
+    for space and may raise Stopped.
     """
     config = child.config
     directory = DiskDirectory(Path(config.wal_path), activity)
@@ -77,7 +77,7 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
             confirm(None)
             log = WriteAheadLog.create(directory, metadata, fsync=fsync)
         on_error.pop_all()
-    if fsync:  # from here on others rely on this member; whoever made the log may have died before it came here
+    if fsync:  # peers rely on this member from now on, and the WAL's creator may have crashed before this sync
         keep_names(directory.path)
         keep_names(Path(config.db_path).parent)
     if log.torn is not None:
@@ -100,25 +100,24 @@ def _reopen(
 
 
 def found(log: WriteAheadLog, founding: bytes) -> None:
-    """Writes the first entry of a new group, unless the log has it, or the member joins a group that exists."""
+    """Writes the bootstrap entry, unless it exists or the member is joining a cluster."""
     if founding and log.last_index == 0 and log.hard_state.term == 0:
         log.append([(1, 1, EntryType.FOUNDING, founding)], HardState(1, 0, 1))
         log.sync()
 
 
 def check_applied(log: WriteAheadLog, config: Config, index: int, term: int) -> None:
-    """Apply stands at this entry: the log must know it, and all after it. Raises LogMismatch."""
+    """Raises LogMismatch unless the WAL holds the applied entry and all later ones."""
     check_position(
         log.first_index, log.last_index, log.term_of, index, term, db_path=config.db_path, wal_path=config.wal_path
     )
 
 
 def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState, applied: int) -> list[int]:
-    """Makes this member the only one (--force-new-cluster), by changes at the log's end that count as committed.
+    """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
-    `state` is as of entry `applied`. Everything in the log is kept, also what may never have been committed: better a
-    write too many, of which nobody knew the outcome, than one too few. Returns the members dropped; a second time there
-    are none, and nothing is written.
+    `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
+    write with an unknown outcome is safer than losing one. Returns the removed members. Idempotent.
     """
     membership = Membership.restore(state)
     for _, _, type_, data in _entries_from(log, applied + 1):
@@ -155,7 +154,7 @@ def election_ticks(config: Config) -> int:
 
 
 def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
-    """The consensus core's settings, when apply stands at entry `applied`."""
+    """The Raft core's configuration for this applied index."""
     return RaftConfig(
         id=member_id,
         election_ticks=election_ticks(config),
@@ -175,11 +174,11 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
 
 
 def starting_state(log: WriteAheadLog, applied: int) -> HardState:
-    """The hard state to begin with: what was applied is committed, though the log may not have kept that.
+    """The initial hard state. Applied entries are committed, even if the WAL's commit index is lower.
 
-    So is every change of members that another one follows, for a leader proposes a change only when it has applied the
-    one before (Raft thesis, section 4.1). A member that began two changes behind its log could be elected by a
-    majority of the members of long ago, which need not meet the majority of today.
+    So is every membership change but the last, because a leader proposes one only after applying its predecessor (Raft
+    thesis, section 4.1). A member that started two changes behind could be elected by an old quorum that does not
+    overlap the current one.
     """
     term, vote, commit = log.hard_state
     commit = max(commit, applied, log.snapshot.index)

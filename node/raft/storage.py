@@ -1,4 +1,4 @@
-"""The write-ahead log as the consensus core reads it: it begins where the log was compacted, not where its files do."""
+"""Adapts the WAL to the Raft core's Storage interface, starting at the compaction index."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ if TYPE_CHECKING:
 
 
 class LogStorage:
-    """`core.Storage` over the log's files.
+    """`core.Storage` over the WAL.
 
-    Files are released whole and a few are always kept, so they hold more than `--snapshot-catchup-entries` asks for.
-    What lies before `compact` is no longer sent: a member so far behind is served faster by a snapshot.
+    Segments are released whole and a few are always retained, so they hold more than `--snapshot-catchup-entries`.
+    Compacted entries are not sent, because a snapshot is faster for a follower that far behind.
     """
 
     __slots__ = ("_compacted", "_log", "_offer", "_read", "_term_of")
 
     def __init__(self, log: WriteAheadLog, offer: Callable[[int], Snapshot | None]) -> None:
-        """`offer` gives the snapshot for a member that is too far behind, none older than the index it is told."""
+        """`offer(index)` returns a snapshot at or after `index` for a lagging follower."""
         self._log = log
         self._offer = offer
         self._read = log.read
@@ -47,9 +47,9 @@ class LogStorage:
         return self._read(low, high, max_bytes)
 
     def snapshot(self) -> Snapshot | None:
-        """See `Storage`. One that the log does not continue from is of no use."""
+        """See `Storage`. The log must continue from the snapshot."""
         return self._offer(self.first_index - 1)
 
     def compact(self, index: int) -> None:
-        """Entries up to `index`, which are all applied, are not sent any more."""
+        """Stops serving entries up to `index`, which must be applied."""
         self._compacted = max(self._compacted, index)

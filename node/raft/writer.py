@@ -1,9 +1,8 @@
-"""What the consensus core wants on disk, in the order it wants it, and what it may say once it is there.
+"""Writes the Raft core's appends to the WAL in order, and releases their responses after the fsync.
 
-A sole voter waits for its disk in place: nothing could be done meanwhile, and what arrives gathers in the inbox. In a
-cluster the wait happens in a thread, while the followers' disks work too; what is written meanwhile shares the next
-wait. But to wake a thread and be woken by it takes as long as a fast disk takes for a small batch, so for that the loop
-waits, too. Without room for another segment the work stays here, unanswered, and is tried again.
+A single voter syncs inline: it has nothing else to do, and new input batches up in the inbox. In a cluster a thread
+syncs in parallel with the followers, and writes made meanwhile share the next sync. Small batches on a fast disk are
+still synced inline, because the thread hand-off would take as long. On a full disk, writes stay queued and are retried.
 """
 
 from __future__ import annotations
@@ -27,29 +26,28 @@ FAST_SYNC_S: Final = 0.001
 SYNCS_KEPT: Final = 8
 LONGEST_WAIT_S: Final = 0.005
 SMALL_BYTES: Final = 256 << 10
-"""The loop waits for a sync of no more than these if the disk can be fast, as the shortest of its last few syncs shows,
-and the last one did not keep others waiting for long. On a busy machine a sync takes longer than on an idle one, but
-the hand-over to a thread does so still more."""
+"""A sync up to this size runs inline if the fastest recent sync shows a fast disk and the last one did not block for
+long. Load slows syncs down, but it slows the thread hand-off even more."""
 
 MAX_RESPONSES: Final = 100
 """Responses that are retained while the disk is full or hangs."""
 
 RETRY_S: Final = 0.5
-"""What found no room in the log is tried again after this."""
+"""Retry interval on a full disk."""
 
 
 class Disk(Protocol):
-    """What runs aside of the loop."""
+    """The interface for disk work outside the event loop."""
 
     def sync(self, done: Callable[[BaseException | None, float], None]) -> None:
-        """`WriteAheadLog.sync` in a thread; then `done` in the loop, with what it raised and the seconds it took."""
+        """Runs `WriteAheadLog.sync` in a thread, then calls `done` in the loop with any exception and the duration."""
 
     def run(self, work: Callable[[], None]) -> None:
-        """Slow work on files that the log does not wait for. What it raises is logged."""
+        """Runs slow file operations in the background and logs their exceptions."""
 
 
 class LogWriter:
-    """Does the core's STORAGE_APPEND work. `deliver` takes the responses; `installed` a snapshot that is recorded."""
+    """The executor of STORAGE_APPEND messages. `deliver` gets their responses, `installed` each recorded snapshot."""
 
     def __init__(
         self,
@@ -66,23 +64,23 @@ class LogWriter:
         self._installed = installed
         self._now = now
         self._logger = logger
-        self._work: deque[Message] = deque()  # in order, the first one without room in the log
-        self._responses: list[Message] = []  # for when what was written last is on disk
+        self._work: deque[Message] = deque()  # in order; the first is blocked by a full disk
+        self._responses: list[Message] = []  # released when the last write is durable
         self._snapshot: Snapshot | None = None
         self._unsynced = False
         self._unsynced_bytes = 0
-        self._kept_commit = log.hard_state.commit  # sure to be on disk: that which a log begins with is
+        self._kept_commit = log.hard_state.commit  # the durable commit index
         self._retry_at = 0.0
         self._segments = 0
         self.waits_inline = False
         """Whether this member is the only voter."""
         self.syncing = False
-        """A thread waits for the disk."""
+        """A sync is running in the thread."""
         self._syncs_s: deque[float] = deque(maxlen=SYNCS_KEPT)
         self._may_wait = False
         self._unnoted_s: float | None = None
         self.syncs_fast = False
-        """The last sync took no longer than apply may well wait."""
+        """The last sync was fast enough for apply to wait for one."""
         self.written_bytes = 0
         self.fsync_s = stats.histogram("etcd_disk_wal_fsync_duration_seconds")
         self.write_s = stats.histogram("etcd_disk_wal_write_duration_seconds")
@@ -91,7 +89,7 @@ class LogWriter:
         self._snapshot_s = stats.histogram("etcd_debugging_snap_save_total_duration_seconds")
 
     def figures(self) -> stats.MetricValues:
-        """What is published of the log's disk."""
+        """The WAL metrics."""
         self._note_sync()
         return {
             "etcd_disk_wal_fsync_duration_seconds": self.fsync_s.snapshot(),
@@ -104,11 +102,11 @@ class LogWriter:
 
     @property
     def stalled(self) -> bool:
-        """There is no room for the log."""
+        """Whether writes are blocked by a full disk."""
         return bool(self._work)
 
     def has_space_for(self, size_bytes: int) -> bool:
-        """Whether so much can be written, if need be in a new segment, which is made here then."""
+        """Whether `size_bytes` can be written. Creates a new segment if needed."""
         if self._work:
             return False
         try:
@@ -119,21 +117,21 @@ class LogWriter:
         return True
 
     def write(self, work: Message) -> None:
-        """One STORAGE_APPEND."""
+        """Handles one STORAGE_APPEND."""
         if self._work:
             promised = next((each for each in reversed(self._work) if each.term), None)
             vote = self._log.hard_state[:2] if promised is None else (promised.term, promised.vote)
             if work.entries or work.snapshot is not None or (work.term and (work.term, work.vote) != vote):
                 self._work.append(work)
-            else:  # only something to say, each time a heartbeat is answered: it waits with what is last
+            else:  # responses only, as for each heartbeat: attach them to the last queued write
                 last = self._work[-1]
                 last.responses = _latest([*last.responses, *work.responses])
         elif not self._append(work):
             self._work.append(work)
 
     def write_alone(self, entries: Sequence[Entry], *, begin_sync: bool) -> None:
-        """Entries of a sole voter, on disk after `sync_alone`; the disk begins with them at once if there is something
-        else to do before that. Raises LogFull, with nothing changed."""
+        """Writes a single voter's entries, which are durable after `sync_alone`. `begin_sync` starts writeback
+        immediately. Raises LogFull, with nothing changed."""
         assert not self._work and not self.syncing
         began = time.perf_counter()
         self.written_bytes += self._log.append(entries, begin_sync=begin_sync)
@@ -141,22 +139,21 @@ class LogWriter:
         self._note_sync()
 
     def sync_alone(self) -> None:
-        """What `write_alone` wrote last is on disk on return, and committed. Somebody waits to be told, so most of the
-        books are kept later."""
+        """Syncs and thereby commits the last `write_alone`. A client is waiting, so most bookkeeping is deferred."""
         began = self._now()
         self._log.sync()
         took_s = self._unnoted_s = self._now() - began
         self.syncs_fast = took_s < FAST_SYNC_S
 
     def _note_sync(self) -> None:
-        """Keeps the rest of the books of `sync_alone`."""
+        """The deferred bookkeeping of `sync_alone`."""
         if self._unnoted_s is not None:
             self._synced(self._unnoted_s)
             self._unnoted_s = None
             self._look_at_segments()
 
     def write_snapshot(self, index: int, term: int, state: ConfState) -> None:
-        """The store is on disk up to an entry, at which the configuration was `state`; on disk on return.
+        """Durably records that the store is flushed up to this entry, with the configuration `state`.
 
         Raises LogFull, with nothing changed.
         """
@@ -173,9 +170,9 @@ class LogWriter:
         self._snapshot_s.observe(ended - began)
 
     def keep_commit(self, index: int) -> bool:
-        """Entries up to `index`, which the log has on disk, are committed: that is on disk, too, on return.
+        """Durably records the commit `index`, whose entries are already synced.
 
-        False when there is no room for it; try again.
+        Returns False on a full disk; the caller retries.
         """
         if index <= self._kept_commit:
             return True
@@ -194,10 +191,10 @@ class LogWriter:
         return True
 
     def tick(self, now: float, commit: int) -> None:
-        """There may be room again; and the commit index is written now and then, though nobody waits for it.
+        """Retries after a full disk, and periodically writes the commit index without waiting for it.
 
-        Alone it is no news that a member needs after a crash: apply knows how far it came, the leader knows the rest.
-        Written for each batch it would double what a put costs the log.
+        Recovery does not need the commit index: apply knows its position and the leader knows the rest. Writing it with
+        every batch would double the WAL cost of a put.
         """
         self._note_sync()
         if len(self._responses) > MAX_RESPONSES:  # each heartbeat adds some while a sync hangs
@@ -212,7 +209,7 @@ class LogWriter:
             try:
                 self.written_bytes += self._log.append((), HardState(term, vote, commit))
             except LogFull:
-                return  # it is only for whoever has nothing else to begin with
+                return  # best effort: only a fallback for recovery
 
     def _append(self, work: Message) -> bool:
         log = self._log
@@ -241,7 +238,7 @@ class LogWriter:
             if work.responses:
                 self._deliver(work.responses)
             return True
-        self._responses += work.responses  # behind those that wait
+        self._responses += work.responses  # after those already waiting
         if not self.syncing:
             self._begin_sync()
         return True
@@ -253,7 +250,7 @@ class LogWriter:
 
     @property
     def _waits(self) -> bool:
-        """Whether the loop waits for the next sync."""
+        """Whether the next sync runs inline."""
         return self.waits_inline or (self._may_wait and self._unsynced_bytes <= SMALL_BYTES)
 
     def _begin_sync(self) -> None:
@@ -276,9 +273,9 @@ class LogWriter:
             self._synced(took_s)
             self.syncing = False
             if not self._unsynced:
-                later = self._take()  # came meanwhile, and had nothing to sync
+                later = self._take()  # arrived meanwhile and need no sync
                 self._finish((waiting[0] + later[0], waiting[1] or later[1]))
-            elif self._waits:  # what was written first is answered first
+            elif self._waits:  # respond in write order
                 self._finish(waiting)
                 if self._unsynced and not self.syncing:
                     self._begin_sync()
@@ -310,6 +307,6 @@ class LogWriter:
 
 
 def _latest(responses: list[Message]) -> list[Message]:
-    """What waits to be said, without what is long overtaken: each answer says what those before it said, and more."""
+    """Drops old queued responses, which later ones supersede."""
     old, new = responses[:-MAX_RESPONSES], responses[-MAX_RESPONSES:]
     return [response for response in old if response.snapshot is not None] + new

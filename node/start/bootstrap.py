@@ -1,6 +1,6 @@
-"""The start of a member: who it is, and whether it founds its cluster or joins one (behaviour S31-S41, CL-3 to CL-7).
+"""Bootstrap: determines a member's identity and whether it forms a cluster or joins one (S31-S41, CL-3 to CL-7).
 
-Decided once. From then on only the data directory counts, and the flags about it do not (S40).
+This is decided once. Later starts use the data directory and ignore the bootstrap flags (S40).
 """
 
 from collections.abc import Callable, Sequence
@@ -19,31 +19,31 @@ from kvorum.telemetry.log import Level, Logger
 
 
 class RemoteOptions(NamedTuple):
-    """How long each member that is asked may take, and how the log tells of one that does not answer."""
+    """The timeout per queried peer, and the log level for a peer that does not respond."""
 
     timeout_s: float
     silence: Level
 
 
 FOUNDER: Final = RemoteOptions(1.0, Level.DEBUG)
-"""Is the cluster there already? Most often none of the others runs yet."""
+"""For checking whether the cluster already exists; usually no peer is running yet."""
 
 JOINER: Final = RemoteOptions(10.0, Level.WARN)
-"""Which cluster is to be joined? The first that answers is enough."""
+"""For fetching the cluster to join; the first response suffices."""
 
 
 class RemoteLookups(NamedTuple):
-    """What the start of a member asks of other machines."""
+    """The network lookups that bootstrap needs."""
 
     ask: Callable[[Sequence[str], RemoteOptions], RemoteCluster | None]
-    """The members on these peer URLs, one after the other (`remote_http.ask`)."""
+    """Queries these peer URLs in order (`remote_http.ask`)."""
     resolve: Resolve
     discover: Callable[[], Members]
-    """The first members by SRV records, or as they have registered at another cluster; raises StartFailed."""
+    """Finds the initial members through DNS SRV or the discovery service. Raises StartFailed."""
 
 
 def identify(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdentity:
-    """Who the member is: as its data directory says, else as the flags make it, which is then written there.
+    """Reads the identity from the data directory, or derives it from the flags and stores it.
 
     Raises StartFailed and DataDirError.
     """
@@ -61,7 +61,7 @@ def identify(config: Config, outside: RemoteLookups, log: Logger) -> MemberIdent
         if identity.founder:
             _check_not_founded(identity, outside, log)
         write_identity(config.data_dir, identity)
-    elif identity.founder and not has_log:  # it ended before its log began, or the log was taken away
+    elif identity.founder and not has_log:  # it stopped before creating its WAL, or the WAL was deleted
         _check_not_founded(identity, outside, log)
     return identity
 

@@ -1,7 +1,7 @@
-"""A new cluster's members, found by the SRV records of a DNS domain (--discovery-srv; behaviour CL-14, RFC 2782).
+"""DNS discovery: finds a new cluster's members through SRV records (--discovery-srv; CL-14, RFC 2782).
 
-`_etcd-server-ssl._tcp` lists those with https peer URLs, `_etcd-server._tcp` those with http; records give no names, so
-each member calls itself by its own and the others by numbers. Member ids do not depend on names.
+`_etcd-server-ssl._tcp` lists https peer URLs and `_etcd-server._tcp` http ones. The records have no member names, so
+each member uses its own name and numbers the others. Member IDs do not depend on names.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,9 +19,9 @@ Services = Callable[[str], Sequence[tuple[str, int]]]
 def discover(
     name: str, domain: str, suffix: str, advertised: Sequence[Url], services: Services, resolve: Resolve, log: Logger
 ) -> dict[str, tuple[Url, ...]]:
-    """The members as --initial-cluster would say them, this one as `name`: it is known by an address of `advertised`.
+    """Returns the initial cluster. The record whose address matches `advertised` gets `name`.
 
-    `suffix` is what --discovery-srv-name appends to the services' names. Raises StartFailed.
+    `suffix` is --discovery-srv-name. Raises StartFailed.
     """
     listed: list[str] = []
     failures: list[str] = []
@@ -50,7 +50,7 @@ def discover(
 def _listed(
     name: str, scheme: str, record: str, advertised: Sequence[Url], services: Services, resolve: Resolve
 ) -> list[str]:
-    """NAME=URL for each record. One that does not fit is left out, if another does."""
+    """NAME=URL for each record. Unusable records are skipped if another is usable."""
     own = {(resolve(url.address[0]), url.address[1]): url for url in advertised if not url.is_unix}
     listed: list[str] = []
     failure: ResolveFailed | None = None

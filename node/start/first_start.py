@@ -1,6 +1,6 @@
-"""The rules of a member's first start: what must fit together, and who the member then is (behaviour S31-S39).
+"""Validates the bootstrap flags at a member's first start and derives its identity (S31-S39).
 
-Errors are StartFailed, with the reference's texts.
+Errors are StartFailed, with etcd's messages.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,11 +15,11 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.urls import Url, parse_urls, quote
 
 Members = Mapping[str, Sequence[Url]]
-"""What --initial-cluster says: peer URLs by name."""
+"""Parsed --initial-cluster: peer URLs by name."""
 
 
 def check_founder(name: str, cluster: Members, advertised: Sequence[Url], resolve: Resolve) -> None:
-    """What one that founds a cluster was told must fit together (S31-S33, CL-5)."""
+    """Checks that the flags of a bootstrapping member are consistent (S31-S33, CL-5)."""
     _check_listed(name, cluster)
     own = cluster[name]
     why = difference(advertised, own, resolve)
@@ -29,7 +29,7 @@ def check_founder(name: str, cluster: Members, advertised: Sequence[Url], resolv
 
 
 def check_joiner(name: str, cluster: Members) -> None:
-    """The same for one that joins; its URLs are compared with what the cluster was told (`joined`)."""
+    """Checks the flags of a joining member. `joined` compares its URLs with the cluster's."""
     _check_listed(name, cluster)
     _check_distinct(cluster)
 
@@ -59,7 +59,7 @@ def _refuse_advertised(name: str, own: Sequence[Url], advertised: Sequence[Url],
 
 
 def founder(name: str, cluster: Members, cluster_token: str) -> MemberIdentity:
-    """The member `name` when the cluster of these members is founded. `name` is one of them."""
+    """The identity of member `name` in a new cluster."""
     members = {
         member: FirstMember(ids.member_id(urls, cluster_token), member, tuple(sorted(str(url) for url in urls)))
         for member, urls in cluster.items()
@@ -69,9 +69,10 @@ def founder(name: str, cluster: Members, cluster_token: str) -> MemberIdentity:
 
 
 def check_not_founded(identity: MemberIdentity, remote: RemoteCluster) -> None:
-    """The cluster that a founder is about to found must not have seen this member start before (S39, CL-18).
+    """Rejects a bootstrap if the cluster has seen this member start before (S39, CL-18).
 
-    A member that lost its data must be removed and added anew: what it promised before is gone with the data.
+    A member that has lost its data has also lost its votes and acknowledged entries, so it must be removed and
+    re-added.
     """
     own = remote.member(identity.member_id)
     if own is not None and own.client_urls:
@@ -81,9 +82,9 @@ def check_not_founded(identity: MemberIdentity, remote: RemoteCluster) -> None:
 def joined(
     name: str, cluster: Members, cluster_token: str, max_learners: int, remote: RemoteCluster, resolve: Resolve
 ) -> MemberIdentity:
-    """The member `name` of the running cluster `remote`, whose members must be those of --initial-cluster (S38, RR-3).
+    """The identity of `name` in the running cluster `remote`, which must match --initial-cluster (S38, RR-3).
 
-    Members are known by their URLs: names are only those that this member's operator gives them.
+    Members are matched by URL, because the names in the flag are only local labels.
     """
     shown = f"error validating peerURLs {remote}"
     if len(cluster) != len(remote.members):
@@ -100,7 +101,7 @@ def joined(
             )
         if match == name:
             own_id = member.id
-    if own_id is None:  # two members of one place: another has taken this one's
+    if own_id is None:  # two members share an address, and the other one matched
         raise StartFailed(f"{shown}: PeerURLs: no existing member found for local name {quote(name)}")
     if sum(member.is_learner for member in remote.members) > max_learners:
         raise StartFailed("membership: too many learner members in cluster")
@@ -109,7 +110,7 @@ def joined(
 
 
 def _find(member: RemoteMember, told: Sequence[tuple[str, Sequence[Url]]], resolve: Resolve) -> tuple[str | None, str]:
-    """The name under which --initial-cluster has the member; else why the last one there is another."""
+    """The member's name in --initial-cluster, or else the last mismatch."""
     urls = parse_urls(",".join(member.peer_urls))
     for name, told_urls in told:
         if urls == tuple(told_urls):

@@ -1,7 +1,7 @@
-"""Before a member serves, it compares its data with the other members' (the gate InitialCorruptCheck; behaviour MA34).
+"""The initial corruption check: compares hashes with peers before serving (gate InitialCorruptCheck, MA34).
 
-This runs in a process of its own, which reads the database that no other process has open yet. Members that do not
-answer, that lag behind, or that this one lags behind, stop nobody: only other data does.
+It runs in a separate process before any other opens the database. Only a hash mismatch prevents startup; peers that are
+unreachable, behind or ahead do not.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ SLICE_ROWS: Final = 10_000
 
 
 def read(path: str) -> tuple[StoreHash, list[OtherMember]]:
-    """The hash of a database as it lies on the disk, and the members that it knows."""
+    """Reads a database's hash and member list."""
     database = Database(path, read_only=True)
     revision = database.position.revision
     run = HashRun(database, revision, Compaction(database).compacted_revision)
@@ -38,7 +38,7 @@ def read(path: str) -> tuple[StoreHash, list[OtherMember]]:
 
 
 def differing(member_id: int, own: StoreHash, peers: Sequence[OtherMember], ask: Ask, log: Logger) -> int:
-    """How many of the other members hold other data. All are asked at the same time."""
+    """Queries all peers concurrently and counts those with a different hash."""
     others = [peer for peer in peers if peer.id != member_id and peer.urls]
     if not others:
         return 0
@@ -54,7 +54,7 @@ def differing(member_id: int, own: StoreHash, peers: Sequence[OtherMember], ask:
 
 
 def main(child: ChildContext) -> None:
-    """Tells the supervisor that it is done: with nothing, or with why the member must not start."""
+    """Runs the check and reports completion to the supervisor, with an error if the member must not start."""
     log = Logger.open(child.config.log)
     member = f"{child.member_id:x}"
     timeout_s = child.config.request_timeout_s

@@ -1,4 +1,4 @@
-"""Asking the other members for the hashes of their data, each on its peer URLs."""
+"""Fetches peers' HashKV results from their peer URLs, for corruption checks."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -7,8 +7,7 @@ from kvorum.node.corruption import PeerHash
 from kvorum.telemetry.log import Logger
 
 Ask = Callable[[str, int], PeerHash | str]
-"""Asks the member on a peer URL for its hash at a revision; raises OSError, ValueError, OverflowError and
-HTTPException."""
+"""Fetches the hash at a revision from a peer URL. Raises OSError, ValueError, OverflowError and HTTPException."""
 
 
 class OtherMember(NamedTuple):
@@ -19,8 +18,8 @@ class OtherMember(NamedTuple):
 
 
 def ask_peer(member_id: int, peer: OtherMember, revision: int, ask: Ask, log: Logger) -> PeerHash | str:
-    """What a member answers `member_id` on the first URL that gives a hash; else why the last one gave none."""
-    from http.client import HTTPException  # with it comes all that reads mail, and each front loads this module
+    """Tries a peer's URLs in order; returns the first hash or the last error."""
+    from http.client import HTTPException  # lazy: it imports the email package, and every front loads this module
 
     reason = ""
     for url in peer.urls:

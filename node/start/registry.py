@@ -1,7 +1,7 @@
-"""A new cluster's members find each other through another cluster (--discovery-endpoints; behaviour CL-8 to CL-10).
+"""The discovery service protocol: new members meet through another cluster (--discovery-endpoints; CL-8 to CL-10).
 
-Whoever forms the cluster has written there how many members it gets. Each member registers itself and waits until there
-are that many. Those that came first are the members, so all of them arrive at the same list.
+The operator stores the cluster size there. Each member registers and waits until that many have. The earliest
+registrations win, so all members get the same list.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -16,11 +16,11 @@ from kvorum.urls import Url, quote
 ROOT: Final = "/_etcd/registry"
 
 LOOK_S: Final = 0.5
-"""Between two looks at who has registered."""
+"""Polling interval for registrations."""
 
 
 class Registered(NamedTuple):
-    """A key of the registry; they compare by who came first."""
+    """A registration key, ordered by creation."""
 
     create_revision: int
     key: str
@@ -28,13 +28,13 @@ class Registered(NamedTuple):
 
 
 class Service(Protocol):
-    """The other cluster. Its methods try again while it cannot be reached, and raise StartFailed if it refuses."""
+    """The discovery service. Methods retry while it is unreachable, and raise StartFailed if it rejects them."""
 
     async def get(self, key: str) -> str | None:
         """The value of a key; None if there is none."""
 
     async def under(self, prefix: str) -> Sequence[Registered]:
-        """All keys that begin so."""
+        """All keys with this prefix."""
 
     async def put(self, key: str, value: str) -> None:
         """Write a key."""
@@ -43,9 +43,9 @@ class Service(Protocol):
 async def join(
     token: str, member_id: int, own: str, service: Service, pause: Callable[[float], Awaitable[None]], log: Logger
 ) -> dict[str, tuple[Url, ...]]:
-    """Register `own`, which is `NAME=URL,…`, and return the members as --initial-cluster would say them.
+    """Registers `own` (`NAME=URL,…`) and returns the initial cluster.
 
-    Waits for the others as long as it takes. Raises StartFailed.
+    Waits indefinitely for the other members. Raises StartFailed.
     """
     root = normpath(f"{ROOT}/{token}")
     size = _size(await service.get(f"{root}/_config/size"))
@@ -84,7 +84,7 @@ async def _members(service: Service, prefix: str, log: Logger) -> list[Registere
 
 
 def _first(members: list[Registered], size: int, own_key: str) -> list[Registered]:
-    """Those that form the cluster, as far as they are there. Raises StartFailed if this one came too late."""
+    """The first `size` registrations so far. Raises StartFailed if the cluster is full without this member."""
     first = members[:size]
     if len(first) == size and own_key not in [one.key for one in first]:
         raise StartFailed("discovery: cluster is full")

@@ -1,4 +1,4 @@
-"""The cluster at which a new one's members register, as a client sees it (see `registry`)."""
+"""The gRPC client of the discovery service, used at bootstrap (see `registry`)."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ REFUSALS: Final = frozenset(
         *(Code.PERMISSION_DENIED, Code.UNAUTHENTICATED),
     )
 )
-"""What will be the same the next time; anything else may pass."""
+"""Permanent errors; all others are retried."""
 
 BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 30.0
 
 
 def discover(discovery: Discovery, member_id: int, own: str, log: Logger) -> dict[str, tuple[Url, ...]]:
-    """See `registry.join`. Raises StartFailed, and UnusableFile for a file of TLS."""
+    """See `registry.join`. Raises StartFailed, and UnusableFile for a TLS file."""
     return asyncio.run(_discover(discovery, member_id, own, log))
 
 
@@ -60,7 +60,7 @@ async def _discover(discovery: Discovery, member_id: int, own: str, log: Logger)
 
 
 class RegistryClient:
-    """Calls that go on until they are answered."""
+    """A `Service` that retries each call until it gets a response."""
 
     def __init__(self, discovery: Discovery, log: Logger) -> None:
         self._discovery = discovery
@@ -91,7 +91,7 @@ class RegistryClient:
         if self._discovery.user and not self._token:
             await self._log_in()
         code, text, reply = await self._answer(path, request, kind)
-        if code == Code.UNAUTHENTICATED and self._token:  # it has run out
+        if code == Code.UNAUTHENTICATED and self._token:  # the token has expired
             await self._log_in()
             code, text, reply = await self._answer(path, request, kind)
         if code:
@@ -107,7 +107,7 @@ class RegistryClient:
         self._token = reply.token
 
     async def _answer(self, path: str, request: Message, kind: type[M]) -> tuple[int, str, M]:
-        """(code, text, reply) of a call that was answered, be it with a refusal."""
+        """(code, text, reply) of a call that succeeded or was rejected."""
         wait_s = BACKOFF_FIRST_S
         while True:
             code, text, reply = await self._once(path, request, kind)

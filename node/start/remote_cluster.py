@@ -1,7 +1,4 @@
-"""A running cluster as one of its members' peer listeners describes it: GET /members and /version, as in the reference.
-
-Here is what the answers mean; `kvorum.node.start.remote_http` asks.
-"""
+"""Parses a running cluster's responses to GET /members and /version at bootstrap. `remote_http` fetches them."""
 
 from typing import Final, NamedTuple
 
@@ -13,13 +10,13 @@ from kvorum.urls import parse_urls
 
 CLUSTER_ID_HEADER: Final = "X-Etcd-Cluster-ID"
 MAKE_HEADER: Final = "X-Kvorum-Version"
-"""On the answer to /members of kvorum, of no other make: members of different makes cannot form one cluster."""
+"""Marks a /members response as kvorum's. kvorum and etcd members cannot form one cluster."""
 REQUIRES_HEADER: Final = "X-Kvorum-Requires"
 """On the response to /members: the capabilities that the cluster's store requires, separated by spaces."""
 
 
 class RemoteMember(NamedTuple):
-    """A member as the cluster has it; URLs are sorted."""
+    """A member of the remote cluster; URLs are sorted."""
 
     id: int
     name: str
@@ -34,9 +31,9 @@ class RemoteMember(NamedTuple):
 
 
 class RemoteCluster(NamedTuple):
-    """A running cluster: its members in the order of their ids, at least one.
+    """A running cluster with at least one member, sorted by ID.
 
-    `incompatible` says why no member of this release can join it; empty if one can.
+    `incompatible` is the reason why this release cannot join it, or empty.
     """
 
     cluster_id: int
@@ -52,12 +49,12 @@ class RemoteCluster(NamedTuple):
 
 
 def read_cluster_id(header: str) -> int:
-    """Of CLUSTER_ID_HEADER. Raises ValueError."""
+    """Parses CLUSTER_ID_HEADER. Raises ValueError."""
     return _id(int(header, 16))
 
 
 def read_members(body: bytes) -> tuple[RemoteMember, ...]:
-    """The members of an answer to /members, by id. Raises ValueError for anything else."""
+    """Parses a /members response and sorts it by ID. Raises ValueError."""
     try:
         members = [
             RemoteMember(
@@ -77,10 +74,9 @@ def read_members(body: bytes) -> tuple[RemoteMember, ...]:
 
 
 def incompatibility(make: str | None, versions: bytes, required: str = "") -> str:
-    """Why no member of this release can join a cluster: `make` is its MAKE_HEADER, `versions` its page /version,
-    `required` its REQUIRES_HEADER.
+    """Why this release cannot join a cluster, given its MAKE_HEADER, /version body and REQUIRES_HEADER.
 
-    Raises ValueError for a page that is none.
+    Raises ValueError for a malformed body.
     """
     if make is None:
         return "its members do not run kvorum"

@@ -1,6 +1,6 @@
-"""Asking the members of a running cluster over HTTP, with a limit on the time and size of every answer.
+"""The HTTP client for peer endpoints (bootstrap, corruption checks), with time and size limits on each response.
 
-Only for the start of a member that is not alone: its library is 2.6 MiB that the supervisor needs for nothing else.
+Import it lazily: its library costs 2.6 MiB that the supervisor does not otherwise need.
 """
 
 import contextlib
@@ -27,15 +27,13 @@ from kvorum.telemetry.log import Level, Logger
 from kvorum.urls import Url, parse_url
 
 ANSWER_MAX_BYTES: Final = 1 << 20
-"""Some 5,000 members."""
+"""Enough for about 5,000 members."""
 
 
 def ask(urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, silence: Level) -> RemoteCluster | None:
-    """What the first member says that answers on one of the peer URLs; None if none does.
+    """Returns the cluster as described by the first peer URL that responds, or None.
 
-    Each is given `timeout_s`; `silence` is the level at which the log tells of one that gives no answer.
-
-    Raises OSError if the files of `tls` cannot be used.
+    Each gets `timeout_s`; failures are logged at level `silence`. Raises OSError for unusable TLS files.
     """
     context = _context(tls)
     for url in urls:
@@ -48,10 +46,7 @@ def ask(urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, silenc
 
 
 def ask_hash(url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: float) -> PeerHash | str:
-    """The hash that the member on a peer URL has at a revision, or why it tells none.
-
-    Raises OSError, ValueError and HTTPException.
-    """
+    """Fetches a peer's hash at a revision, or its error. Raises OSError, ValueError and HTTPException."""
     connection = _Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
     with _limited(connection, timeout_s):
         headers = {"Content-Type": "application/json", CLUSTER_ID_HEADER: f"{cluster_id:x}"}
@@ -77,7 +72,7 @@ def _ask_one(connection: "_Connection", timeout_s: float) -> RemoteCluster:
 
 @contextlib.contextmanager
 def _limited(connection: "_Connection", timeout_s: float) -> Iterator[None]:
-    """All that is asked inside has this time together; then the connection is closed."""
+    """Applies one deadline to all enclosed requests, then closes the connection."""
     timer = threading.Timer(timeout_s, connection.cut)
     timer.daemon = True
     timer.start()
@@ -85,15 +80,15 @@ def _limited(connection: "_Connection", timeout_s: float) -> Iterator[None]:
         yield
     finally:
         timer.cancel()
-        timer.join()  # this process is copied later, and other threads are best over by then
+        timer.join()  # this process forks later, so leave no thread running
         connection.close()
 
 
 class _Connection(http.client.HTTPConnection):
-    """One to the peer URL of a member, over a unix socket or TCP, with or without TLS."""
+    """An HTTP connection to a peer URL, over TCP or a Unix socket, with optional TLS."""
 
     def __init__(self, url: Url, context: ssl.SSLContext, timeout_s: float, local_host: str = "") -> None:
-        """It comes from the address `local_host` of this machine, if one is given and of the host's family."""
+        """`local_host` is the source address, if it is set and of the peer's address family."""
         host, port = ("localhost", "0") if url.is_unix else url.address
         local = (local_host, 0) if local_host and (":" in local_host) == (":" in host) else None
         super().__init__(host, int(port or "0"), timeout=timeout_s, source_address=local)
@@ -116,7 +111,7 @@ class _Connection(http.client.HTTPConnection):
             self.sock = self._context.wrap_socket(self.sock, server_hostname=self.host)
 
     def get(self, path: str) -> tuple[http.client.HTTPMessage, bytes]:
-        """Headers and body of a page. Raises OSError, HTTPException and ValueError."""
+        """Returns the response headers and body. Raises OSError, HTTPException and ValueError."""
         response, body = self.ask(path)
         if response.status != 200:
             raise ValueError(f"status {response.status}")
@@ -125,7 +120,7 @@ class _Connection(http.client.HTTPConnection):
     def ask(
         self, path: str, question: bytes = b"", headers: Mapping[str, str] | None = None
     ) -> tuple[http.client.HTTPResponse, bytes]:
-        """The answer to a request for a page, and its body. Raises OSError, HTTPException and ValueError."""
+        """Sends a request; returns the response and its body. Raises OSError, HTTPException and ValueError."""
         try:
             self.request("GET", path, question or None, dict(headers or {}))
             response = self.getresponse()
@@ -133,16 +128,16 @@ class _Connection(http.client.HTTPConnection):
         except (OSError, http.client.HTTPException):
             if not self._is_cut:
                 raise
-        if self._is_cut:  # what was read may only be a part
+        if self._is_cut:  # the body may be truncated
             raise TimeoutError("timed out")
         if len(body) > ANSWER_MAX_BYTES:
             raise ValueError(f"the response exceeds {ANSWER_MAX_BYTES} bytes")
         return response, body
 
     def cut(self) -> None:
-        """End it from another thread: the socket's own limit is for each piece, and a peer may send many."""
+        """Aborts from another thread. The socket timeout is per read, so a peer could trickle data indefinitely."""
         self._is_cut = True
         sock = self.sock
         if sock is not None:
-            with contextlib.suppress(OSError):  # it has just ended by itself
+            with contextlib.suppress(OSError):  # already closed
                 sock.shutdown(socket.SHUT_RDWR)

@@ -1,9 +1,8 @@
-"""Watchers that are behind, and one scan that serves them all.
+"""Catch-up of unsynced watchers in the watch process, with one shared scan.
 
-A *lane* holds the watchers that take past events from one source: the ring, or the store's history. Watchers at the
-same position share a bucket, so the scan moves them all at the price of one. The scan goes upwards through the
-positions and begins again at the lowest, as an elevator does: whoever comes in below it waits for the next round, so
-that nobody can hold it down.
+A *lane* holds the watchers that read past events from one source: the ring buffer or the store's history. Watchers at
+the same revision share a bucket and advance together. The scan moves upwards and wraps around, like an elevator: a
+watcher that joins below it waits for the next round, so it cannot starve the others.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, event_field
 
 MAX_REVISIONS: Final = 1000
-"""Of one reply (WE3)."""
+"""Revisions per response (WE3)."""
 
 SLICE_BYTES: Final = 1 << 20
 
 MAX_HITS: Final = 8192
-"""(event, range) pairs in one slice, after which it is cut short: some 5 ms between two looks at live events."""
+"""Limit on (event, range) matches per slice, which delays live events by about 5 ms."""
 
 _FILTERS: Final = NOPUT | NODELETE | PREV
 
@@ -43,7 +42,7 @@ class _Bucket:
 
 
 class Lane:
-    """Watchers that are behind and take events from one source, by position and by range."""
+    """The unsynced watchers of one event source, indexed by position and range."""
 
     def __init__(self, place: Phase) -> None:
         self._place = place
@@ -57,7 +56,7 @@ class Lane:
         return self.size
 
     def add(self, watcher: Watcher) -> None:
-        """Takes in a watcher at its position."""
+        """Adds a watcher at its position."""
         watcher.place = self._place
         self._put(watcher, watcher.position)
         of_range = self._index.get(watcher.key_range)
@@ -69,7 +68,7 @@ class Lane:
         self.wanting_prev += watcher.wants_prev
 
     def remove(self, watcher: Watcher) -> None:
-        """Lets a watcher go; its position stays."""
+        """Removes a watcher, which keeps its position."""
         bucket: _Bucket = watcher.home
         watcher.home = None
         watcher.position = bucket.position
@@ -96,19 +95,19 @@ class Lane:
         return self._index.ranges() if len(self._index) <= most else None
 
     def next_position(self) -> int:
-        """Where the scan goes on; the lane is not empty."""
+        """The scan's next revision. The lane must not be empty."""
         buckets = self._buckets
         at = buckets.bisect_left(self._cursor)
         position: int = buckets.keys()[at if at < len(buckets) else 0]
         return position
 
     def lowest_position(self) -> int:
-        """Of the watcher farthest behind; the lane is not empty."""
+        """The position of the slowest watcher. The lane must not be empty."""
         position: int = self._buckets.keys()[0]
         return position
 
     def take_below(self, position: int) -> list[Watcher]:
-        """Removes and returns every watcher that stands below a position."""
+        """Removes and returns all watchers below a position."""
         taken: list[Watcher] = []
         buckets = self._buckets
         while buckets and buckets.keys()[0] < position:
@@ -121,12 +120,12 @@ class Lane:
     def deliver(
         self, start: int, end: int, revisions: list[RevisionChanges], current: int, compacted: int
     ) -> tuple[int, list[Watcher]]:
-        """Serves whoever stands in [start, end] with what the source has for these revisions.
+        """Delivers `revisions` to the watchers positioned in [start, end].
 
-        `revisions` are complete for [start, end] and every range in the lane. A previous value that is compacted is
-        left out, though the ring may still hold it (WE10). Returns the last revision served, which
-        is before `end` when the slice was cut short, and the watchers whose fronts gave no credit: these are removed
-        and stay where they stood, the others now stand at the revision after.
+        `revisions` must be complete for that interval and all ranges in the lane. Compacted previous values are
+        omitted, even if the ring still has them (WE10). Returns the last revision served (below `end` if the slice hit
+        a limit) and the watchers whose fronts had no credit. Those are removed with their position unchanged; the
+        others advance.
         """
         hits: dict[int, tuple[dict[Watcher, None], list[tuple[int, Change]]]] = {}
         count = matched_revisions = 0
@@ -174,7 +173,7 @@ class Lane:
         self._cursor = revision + 1
 
     def _advance(self, start: int, end: int) -> None:
-        """Moves every bucket in [start, end] to end + 1; the smaller ones are poured into the largest."""
+        """Moves all buckets in [start, end] to end + 1, merging the smaller ones into the largest."""
         buckets = self._buckets
         moving: list[_Bucket] = [buckets.pop(position) for position in list(buckets.irange(start, end))]
         if end + 1 in buckets:
@@ -204,7 +203,7 @@ class Lane:
 def _replies(
     members: dict[Watcher, None], matched: list[tuple[int, Change]], start: int, end: int, compacted: int
 ) -> Iterator[tuple[FrontWatches, list[Watcher], int, bytes]]:
-    """The replies for one range's watchers: (front, watchers of it, events, field `events`); those alike share one."""
+    """Yields (front, watchers, event count, encoded events) for one range; identical watchers share a reply."""
     alike: dict[tuple[int, int, int], tuple[FrontWatches, list[Watcher]]] = {}
     positions: dict[int, int] = {}  # position -> index of the first event at or after it
     for watcher in members:

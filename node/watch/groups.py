@@ -1,4 +1,4 @@
-"""The live registrations, and which of them each event is for."""
+"""Matches new events to the groups of synced (live) watchers in the watch process."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Groups:
         return group
 
     def leave(self, watcher: Watcher) -> None:
-        """A live watcher is canceled."""
+        """Removes a cancelled live watcher."""
         group: Group = watcher.home
         watcher.home = None
         del group.members[watcher]
@@ -49,9 +49,9 @@ class Groups:
             self._drop(group)
 
     def dissolve(self, front: FrontWatches, complete_to: int) -> list[Watcher]:
-        """Ends every group of a front. Returns its watchers, each at the revision after what it was given.
+        """Dissolves a front's groups and returns their watchers, each at its first undelivered revision.
 
-        `complete_to` is the last revision that was delivered to all; the one after may have been to some.
+        `complete_to` was delivered to all groups; the next revision may have reached some.
         """
         watchers: list[Watcher] = []
         for group in list(front.groups.values()):
@@ -73,9 +73,9 @@ class Groups:
             self._index.remove(group.key_range)
 
     def deliver(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
-        """Gives the events of a revision to every group that wants them.
+        """Delivers a revision's events to all matching groups.
 
-        Returns the fronts that had no room: some of their groups were not served. The caller dissolves these.
+        Returns the fronts that ran out of credit before all their groups were served; the caller dissolves those.
         """
         if len(changes) == 1:
             return self._deliver_one(revision, changes[0])
@@ -96,7 +96,7 @@ class Groups:
                 group.served = revision
             return []
         has_prev = change[3] is not None
-        # by (front, with previous value): the numbers of the groups that get the same bytes
+        # (front, with previous value) -> the groups that get the same bytes
         alike: dict[int, tuple[FrontWatches, list[Group]]] = {}
         for of_range in matched:
             for group in of_range.values():
@@ -137,7 +137,7 @@ class Groups:
                         wanted[number] = (group, [place])
                     else:
                         places[1].append(place)
-        # groups of one front that want the same events share the bytes; most want all of them, or one
+        # Groups of one front with the same events share the bytes; most match all events or one.
         alike: dict[tuple[int, bool, tuple[int, ...]], tuple[FrontWatches, list[Group]]] = {}
         for group, chosen_places in wanted.values():
             shared = (group.front.number, group.wants_prev, tuple(chosen_places))

@@ -1,4 +1,4 @@
-"""A revision with very many events, such as a range delete, prepared and delivered in slices.
+"""Delivers a revision with very many events, such as a range delete, to watchers in slices.
 
 Matching every event against every range would cost their product. Here the keys are sorted once, and each range finds
 its events by bisection.

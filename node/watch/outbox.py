@@ -1,4 +1,4 @@
-"""What watch has for one front: gathered into frames, sent while the front gives credit."""
+"""Buffers the watch process's output to one front and sends it in frames, subject to credit."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Final
 
 FRAME_BYTES: Final = 1 << 20
-"""A frame is sent when it has this size, so that the front can begin."""
+"""A frame is sent at this size, so that the front can start on it."""
 
 
 class Outbox:
-    """Items for a front in order. `is_open()` and `send(payload)` are the link's.
+    """The ordered item queue of one front. `is_open()` and `send(payload)` use the link.
 
-    Answers are queued without credit too, since a front bounds what it asks; events only while `has_room`.
+    Responses are queued even without credit, since the front limits its requests; events only while `has_room`.
     """
 
     __slots__ = ("_is_open", "_items", "_send", "size_bytes")
@@ -29,7 +29,7 @@ class Outbox:
         self.size_bytes += len(item)
 
     def has_room(self) -> bool:
-        """Whether more events may be pushed; sends what is there when it is a frame's worth."""
+        """Whether more events may be pushed. Sends a frame if one is full."""
         if not self._is_open():
             return False
         if self.size_bytes >= FRAME_BYTES:
@@ -38,7 +38,7 @@ class Outbox:
         return True
 
     def flush(self) -> None:
-        """Sends what is there, as far as there is credit."""
+        """Sends the queued items, subject to credit."""
         if self._items and self._is_open():
             payload = b"".join(self._items)
             self._items.clear()

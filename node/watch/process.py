@@ -1,7 +1,7 @@
-"""The watch process of a member: it owns the watchers, and tells the fronts what happened to the keys they watch.
+"""The watch process: owns the member's watchers and sends their events to the fronts.
 
-One turn: take in credit, what apply committed and what the fronts ask; deliver; serve one slice to those who are
-behind; send each front one frame.
+Each loop iteration receives credit, events from apply and requests from the fronts, delivers the events, serves one
+catch-up slice, and sends each front one frame.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from kvorum.node.watch.registry import Registry
 from kvorum.runtime import malloc
 
 PATIENCE_S: Final = 0.5
-"""How long a wait may be: the supervisor wants to hear a beat each second."""
+"""The maximum poll timeout; the supervisor expects a heartbeat every second."""
 
 
 class Watch:
-    """The shell around the registry, turn by turn. `now` is monotonic seconds."""
+    """The event loop body that drives the registry. `now` is monotonic seconds."""
 
     def __init__(self, fronts: Iterable[int], links: Streams, now: Callable[[], float]) -> None:
         self._links = links
@@ -37,7 +37,7 @@ class Watch:
             self._registry.add_front(front, outlet.open, self._sender(front))
 
     def start(self) -> None:
-        """Opens the stream of events: what follows comes by `turn`."""
+        """Opens the event stream. Call `turn` afterwards."""
         self._links.open(Process.APPLY, Kind.EVENTS)
 
     def _ask(self, payload: bytes) -> None:
@@ -47,11 +47,11 @@ class Watch:
         return lambda payload: self._links.send(front, Kind.DELIVERIES, payload)
 
     def patience_s(self) -> float:
-        """How long nothing needs to be done unless something arrives."""
+        """The poll timeout: time until work is next due."""
         return 0 if self._busy else PATIENCE_S
 
     def turn(self, arrivals: Arrivals) -> None:
-        """Does what arrived, and a slice of what is behind."""
+        """Runs one loop iteration: handles received frames and one catch-up slice."""
         links = self._links
         for frame in arrivals.control:
             assert frame.kind == Kind.STATE_ASK, f"watch got a control frame of kind {frame.kind}"
@@ -85,7 +85,7 @@ class Watch:
 
 
 def main(child: ChildContext) -> None:
-    """Runs the watch process until the supervisor says stop."""
+    """Runs the watch process until the supervisor stops it."""
     malloc.keep_large_buffers()
     fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
     links = Links(child.run_dir, Process.WATCH, [Process.APPLY, *fronts])

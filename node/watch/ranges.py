@@ -1,8 +1,8 @@
-"""Which of many key ranges hold a key: a dict of single keys, and a balanced tree of ranges.
+"""The watch process's index of watched key ranges: a dict for single keys and an interval tree for ranges.
 
-The tree is an interval tree: an AVL tree ordered by (start, end) in which each node knows the greatest end below it
-(Cormen et al., Introduction to Algorithms, section 17.3). A key is matched in O(log n + matches · log n), a range is
-added or removed in O(log n), whatever the ranges are.
+The tree is an AVL tree ordered by (start, end), in which each node stores its subtree's greatest end (Cormen et al.,
+Introduction to Algorithms, section 17.3). In the worst case a lookup takes O(log n + matches · log n), and an insertion
+or removal O(log n).
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from kvorum.ranges import FROM_KEY
 T = TypeVar("T")
 
 Range = tuple[bytes, bytes]
-"""(key, range_end) as in requests: no range_end is the single key, one zero byte is every key from `key` on."""
+"""(key, range_end) as in the API: an empty end means one key, a single zero byte means unbounded."""
 
 CACHED_KEYS: Final = 4096
-"""Matches are remembered for so many keys, then forgotten all at once."""
+"""Size of the match cache, which is cleared when full."""
 
 CACHED_KEY_BYTES: Final = 512
 
@@ -27,7 +27,7 @@ class _Node(Generic[T]):
 
     def __init__(self, start: bytes, end: bytes | None, value: T) -> None:
         self.start = start
-        self.end = end  # None: no end
+        self.end = end  # None: unbounded
         self.value = value
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
@@ -36,7 +36,7 @@ class _Node(Generic[T]):
 
 
 class RangeIndex(Generic[T]):
-    """A value per range. `match(key)` gives the values of all ranges that hold the key."""
+    """A map from key ranges to values. `match(key)` returns the values of all ranges that contain the key."""
 
     def __init__(self) -> None:
         self._values: dict[Range, T] = {}
@@ -56,7 +56,7 @@ class RangeIndex(Generic[T]):
         return tuple(self._values)
 
     def add(self, key_range: Range, value: T) -> None:
-        """Adds a range that is not there yet and is not empty."""
+        """Adds a new, non-empty range."""
         assert key_range not in self._values
         self._cache.clear()
         self._values[key_range] = value
@@ -67,7 +67,7 @@ class RangeIndex(Generic[T]):
             self._keys[key] = value
 
     def remove(self, key_range: Range) -> None:
-        """Removes a range that is there."""
+        """Removes an existing range."""
         self._cache.clear()
         del self._values[key_range]
         key, end = key_range
@@ -85,7 +85,7 @@ class RangeIndex(Generic[T]):
 
     def match(self, key: bytes) -> tuple[T, ...]:
         """The values of the ranges that hold `key`, in no particular order."""
-        # events hit the same keys again and again: 0.05 us from here, 3 us from a tree of 1,000 ranges
+        # Hot keys repeat: 0.05 us from the cache, against 3 us from a tree of 1,000 ranges.
         found = self._cache.get(key)
         if found is None:
             values: list[T] = []
@@ -117,7 +117,7 @@ def _stab(root: _Node[T], key: bytes, found: list[T]) -> None:
 
 
 def _less(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
-    """Orders (start, end) before a node's; no end is the greatest of ends."""
+    """Whether (start, end) sorts before the node; an unbounded end sorts last."""
     if start != node.start:
         return start < node.start
     return end is not None and (node.end is None or end < node.end)
@@ -164,7 +164,7 @@ def _height(node: _Node[T] | None) -> int:
 
 
 def _measure(node: _Node[T]) -> None:
-    """Height and greatest end from the children's."""
+    """Recomputes height and greatest end from the children."""
     left, right = node.left, node.right
     node.height = 1 + max(_height(left), _height(right))
     end = node.end

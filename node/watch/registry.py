@@ -1,17 +1,18 @@
-"""The registrations of all fronts, and how each comes to everything it wants, once and in order.
+"""The watch process's registry, which delivers every registration's events exactly once and in order.
 
-A registration is answered at a *marker*, where this process stands exactly at the store's revision. Then it is live, or
-behind (served from the ring, or from slices of the store's history), or it waits for a later revision. Whatever
-happens afterwards, it has a position, the next revision it has not been given, and `_place` puts it where that belongs:
+A registration is confirmed at a *marker*, where this process is exactly at the store's revision. It is then live,
+behind (served from the ring buffer or the store's history), or waiting for a future revision. Its position is its next
+undelivered revision, by which `_place` files it:
 
     position > revision + 1    future
     position = revision + 1    live, in a group
     position in the ring       the ring's lane
     else                       the history's lane
 
-No credit from a front and a gap in the stream of events are handled alike: live registrations fall behind.
+When a front has no credit or the event stream has a gap, live registrations fall behind.
 
-A large revision takes several turns. Meanwhile later events wait, and registrations only end, but do not move.
+A large revision takes several loop iterations. Meanwhile later events wait, and registrations can be cancelled but do
+not move.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ from kvorum.node.watch.ring import RING_BYTES, Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
 
 MAX_RANGES: Final = 16
-"""With more ranges behind than this a slice of history is asked for all keys."""
+"""With more unsynced ranges than this, history is requested for all keys."""
 
 LINGER_S: Final = 10.0
-"""Events (and previous values) are still taken so long after the last watcher that wanted them has gone."""
+"""Events and previous values are still requested for this long after their last watcher is cancelled."""
 
 
 class Registry:
-    """State and rules of the watch process. `ask(payload)` sends a WATCH_ASK to apply."""
+    """The state and logic of the watch process. `ask(payload)` sends a WATCH_ASK to apply."""
 
     def __init__(self, ask: Callable[[bytes], None], ring_bytes: int = RING_BYTES) -> None:
         self._ask = ask
@@ -77,7 +78,7 @@ class Registry:
         self._last_wanted_events_s = self._last_wanted_prev_s = 0.0
         self._next_ask = 1
         self._marker_ask = 0
-        """The marker under way, or 0."""
+        """The marker request in flight, or 0."""
         self._history_ask = 0
         self._unasked: list[tuple[FrontWatches, Watcher | None]] = []
         self._asked: list[tuple[FrontWatches, Watcher | None]] = []
@@ -89,21 +90,21 @@ class Registry:
         """Events of the large revision that is being delivered."""
         self.watchers = 0
         self.events = 0
-        """Events taken in from apply."""
+        """Events received from apply."""
 
     def add_front(self, number: int, is_open: Callable[[], bool], send: Callable[[bytes], None]) -> None:
-        """A front, by its process number; `is_open` and `send` are those of DELIVERIES to it."""
+        """Registers a front by process number. `is_open` and `send` use its DELIVERIES stream."""
         self._fronts[number] = FrontWatches(number, Outbox(is_open, send))
 
     @property
     def behind(self) -> int:
-        """How many registrations have not been given all there is."""
+        """The number of unsynced registrations."""
         stalled = sum(len(front.stalled) for front in self._fronts.values())
         return len(self._ring_lane) + len(self._history_lane) + len(self._queued) + stalled
 
     @property
     def pending_bytes(self) -> int:
-        """What waits for credit from the fronts."""
+        """Bytes waiting for credit from the fronts."""
         return sum(front.outbox.size_bytes for front in self._fronts.values())
 
     @property
@@ -111,7 +112,7 @@ class Registry:
         """Whether frames given to `on_events` still wait behind a large revision."""
         return bool(self._items)
 
-    # what the fronts ask
+    # requests from the fronts
 
     def on_watches(self, number: int, data: bytes, at: int) -> None:
         """A WATCHES frame of a front; its payload begins at offset `at`."""
@@ -123,7 +124,7 @@ class Registry:
                 self._create(front, item)
             else:
                 watcher = front.watchers.get(item)
-                if watcher is not None:  # else it ended here as compacted, and the two messages crossed
+                if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
                     self._forget(watcher)
 
     def _create(self, front: FrontWatches, create: Create) -> None:
@@ -136,7 +137,7 @@ class Registry:
         self._unasked.append((front, watcher))
 
     def _forget(self, watcher: Watcher) -> None:
-        """Ends a registration, wherever it stands."""
+        """Removes a registration in any phase."""
         match watcher.place:
             case Phase.LIVE:
                 self._groups.leave(watcher)
@@ -154,7 +155,7 @@ class Registry:
             case Phase.STALLED:
                 del watcher.front.stalled[watcher]
             case Phase.ASKED:
-                pass  # its answer is due all the same
+                pass  # it still gets its response
             case Phase.GONE:
                 raise AssertionError("a registration ended twice")
         watcher.place = Phase.GONE
@@ -162,7 +163,7 @@ class Registry:
         self.watchers -= 1
         self._wanting_prev -= watcher.wants_prev
 
-    # what apply sends
+    # events from apply
 
     def on_events(self, data: bytes, at: int) -> None:
         """An EVENTS frame; its payload begins at offset `at`."""
@@ -212,14 +213,14 @@ class Registry:
         self.events += len(large)
 
     def _wake(self, revision: int) -> None:
-        """Places whoever waits for a revision up to this one, before it is delivered."""
+        """Activates the future watchers up to this revision, before it is delivered."""
         future = self._future
         while future and future.keys()[0] <= revision:
             for watcher in future.popitem(0)[1]:
                 self._place(watcher)
 
     def _stall(self, front: FrontWatches) -> None:
-        """A front gives no credit: its live registrations fall behind, and wait until it does."""
+        """A front is out of credit: its live registrations fall behind until it grants more."""
         front.outbox.push(encode_behind())
         for watcher in self._groups.dissolve(front, self.revision):
             watcher.place = Phase.STALLED
@@ -237,7 +238,7 @@ class Registry:
             self._place(watcher)
 
     def _skip_to(self, revision: int) -> None:
-        """The stream goes on after `revision`; nobody is live."""
+        """Resumes the stream after `revision`. No watcher may be live."""
         self._ring.reset(revision)
         self.revision = revision
         for watcher in self._ring_lane.take_below(revision + 1):
@@ -268,7 +269,7 @@ class Registry:
 
     def _end(self, watcher: Watcher, item: bytes) -> None:
         watcher.front.outbox.push(item)
-        watcher.place = Phase.ASKED  # it is in no structure any more
+        watcher.place = Phase.ASKED  # no longer in any container
         self._forget(watcher)
 
     def _on_history(self, history: History) -> None:
@@ -312,7 +313,7 @@ class Registry:
         self._place_queued()
 
     def _leave(self, lane: Lane, served: int) -> None:
-        """Moves on the watchers that have reached the end of their lane."""
+        """Re-files the watchers that have reached the end of their lane."""
         if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
             for watcher in lane.take_at(served + 1):
                 self._place(watcher)
@@ -323,7 +324,7 @@ class Registry:
             watcher.front.stalled[watcher] = None
 
     def _place(self, watcher: Watcher) -> None:
-        """Puts a registration that is in no structure where its position belongs."""
+        """Files a detached registration by its position."""
         position = watcher.position
         ahead = position - self.revision
         if ahead > 1:
@@ -340,10 +341,10 @@ class Registry:
         else:
             self._history_lane.add(watcher)
 
-    # once per turn
+    # once per loop iteration
 
     def turn(self, now_s: float) -> bool:
-        """Does what this turn's frames left to do, and sends. Returns whether the next turn has work already."""
+        """Finishes this iteration's work and sends the output. Returns whether more work is pending."""
         can_continue = True
         if self._work is not None:
             can_continue = self._step(self._work, now_s)
@@ -378,7 +379,7 @@ class Registry:
             self._ask_history()
 
     def _ring_step(self) -> None:
-        """Serves one slice of the ring, and makes live whoever has come to its end."""
+        """Serves one slice of the ring; watchers that reach its end become live."""
         lane = self._ring_lane
         ring = self._ring
         if lane.lowest_position() < ring.first:
@@ -416,7 +417,8 @@ class Registry:
         )
 
     def _ask_marker(self, now_s: float) -> None:
-        """Asks for the marker that answers what the fronts asked, or that ends what nobody wants any more."""
+        """Requests a marker, to complete the fronts' requests or to unsubscribe from events that are no longer
+        needed."""
         if self.watchers:
             self._last_wanted_events_s = now_s
         if self._wanting_prev:

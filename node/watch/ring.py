@@ -1,4 +1,4 @@
-"""The most recent revisions, in memory, so that who is behind by a little needs no disk."""
+"""The watch process's ring buffer of recent revisions, from which slightly lagging watchers catch up in memory."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from kvorum.node.links.events import RevisionChanges
 RING_BYTES: Final = 16 << 20
 
 _TRIM: Final = 1024
-"""Evicted entries are cut off the list once there are so many."""
+"""Evicted entries are removed from the list in batches of this size."""
 
 ENTRY_OVERHEAD_BYTES: Final = 300
-"""What a revision takes in memory beyond its keys and values: a list, two tuples, three bytes objects."""
+"""Memory overhead per revision: a list, two tuples and three bytes objects."""
 
 
 class Ring:
-    """A gapless run of revisions, the last of which is the stream's; the oldest go when `limit_bytes` is passed.
+    """A contiguous run of the latest revisions; the oldest are evicted above `limit_bytes`.
 
-    `first` is the oldest revision here (the next one, when empty), `first_with_prev` the oldest from which on previous
-    values are here too.
+    `first` is the oldest revision (the next one, if empty). Previous values are available from `first_with_prev`.
     """
 
     __slots__ = ("_entries", "_gone", "_sizes", "first", "first_with_prev", "limit_bytes", "size_bytes")
@@ -42,7 +41,7 @@ class Ring:
         self._gone = 0
 
     def append(self, entry: RevisionChanges, size_bytes: int, has_prev: bool) -> None:
-        """The next revision, its changes and their size."""
+        """Appends the next revision."""
         entries = self._entries
         gone = self._gone
         assert entry[0] == self.first + len(entries) - gone, "a revision is missing in the ring"
@@ -68,11 +67,11 @@ class Ring:
             self.first_with_prev = max(self.first_with_prev, self.first)
 
     def first_for(self, wants_prev: bool) -> int:
-        """From which revision on a watcher can be served from here."""
+        """The oldest revision that the ring can serve to such a watcher."""
         return self.first_with_prev if wants_prev else self.first
 
     def slice(self, start: int, max_revisions: int, max_bytes: int) -> list[RevisionChanges]:
-        """Revisions from `start` on, which is not before `first`: at least one if there is one."""
+        """Revisions from `start` (>= `first`) within the limits, but at least one if available."""
         at = start - self.first + self._gone
         assert at >= self._gone
         end = min(len(self._entries), at + max_revisions)

@@ -1,4 +1,4 @@
-"""A registration at the watch process, the front it belongs to, and the group it shares once it is live."""
+"""The watch process's data types (watchers, their groups and fronts) and its event encoding."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 
 
 class Phase(Enum):
-    """Where a registration stands."""
+    """The state of a registration."""
 
     ASKED = auto()
-    """Waits for the marker that answers it."""
+    """Waiting for the marker that confirms it."""
     FUTURE = auto()
-    """What it wants first is after the next revision."""
+    """Its start is beyond the next revision."""
     LIVE = auto()
-    """Has been given everything; a member of its group."""
+    """Synced, and a member of a group."""
     RING = auto()
-    """Behind, its next revision lies in the ring."""
+    """Behind; its next revision is in the ring."""
     HISTORY = auto()
-    """Behind, its next revision lies in the store alone."""
+    """Behind; its next revision is only in the store."""
     QUEUED = auto()
-    """Behind, and came after the slice of history that is under way was asked for."""
+    """Behind; it arrived after the history request in flight was sent."""
     STALLED = auto()
-    """Behind, and its front gives no credit."""
+    """Behind; its front is out of credit."""
     GONE = auto()
 
 
 class FrontWatches:
-    """One front: its registrations by handle, its groups, and what it is to be sent."""
+    """One front's registrations by handle, its groups and its outbox."""
 
     __slots__ = ("groups", "number", "outbox", "stalled", "watchers")
 
@@ -51,7 +51,7 @@ class FrontWatches:
 
 
 class Watcher:
-    """One registration. `position` is the next revision it has not been given; 0 until its answer, when it has none."""
+    """One registration. `position` is its next undelivered revision; 0 until confirmed if it has no start revision."""
 
     __slots__ = ("flags", "front", "handle", "home", "key_range", "place", "position")
 
@@ -63,7 +63,7 @@ class Watcher:
         self.flags = flags
         self.place = Phase.ASKED
         self.home: Any = None
-        """What holds it in its place: a group, or a bucket of a lane."""
+        """Its container: a group, or a lane's bucket."""
 
     @property
     def wants_prev(self) -> bool:

@@ -1,8 +1,8 @@
-"""A membership change: what is proposed, and the bytes in which it lies in an entry and a configuration in a snapshot.
+"""Raft configuration changes (ConfChange), and the encoding of changes in entries and configurations in snapshots.
 
-The bytes, little-endian. Change: version (1), transition (1), number of changes (2), then type (1) and id (8) of each,
-then the context. Configuration: version (1), auto-leave (1), four counts (2 each), then the ids (8 each) in the order
-of `ConfState`. A change that only leaves the joint configuration has no bytes at all, so no limit can refuse it.
+Little-endian, sizes in bytes. Change: version (1), transition (1), count (2), then type (1) and ID (8) of each, then
+the context. Configuration: version (1), auto-leave (1), four counts (2 each), then the IDs (8 each) in `ConfState`
+order. Leaving a joint configuration encodes as zero bytes, so no size limit can reject it.
 """
 
 import struct
@@ -20,20 +20,20 @@ _STATE_HEAD: Final = struct.Struct("<BBHHHH")
 
 
 class ChangeType(IntEnum):
-    """What happens to one member."""
+    """The kind of change to one member."""
 
     ADD_VOTER = 0
     REMOVE = 1
-    UPDATE = 2  # nothing changes here; the context tells the application
+    UPDATE = 2  # a no-op for Raft; the application interprets the context
     ADD_LEARNER = 3
 
 
 class Transition(IntEnum):
-    """How a change takes effect: at once where that is safe, else through a joint configuration."""
+    """How a change takes effect: directly where that is safe, otherwise through joint consensus."""
 
     AUTO = 0  # joint only if more than one change; left as soon as possible
     JOINT_IMPLICIT = 1  # joint; left as soon as possible
-    JOINT_EXPLICIT = 2  # joint; left when somebody proposes it
+    JOINT_EXPLICIT = 2  # joint; left by an explicit proposal
 
 
 _CHANGE_NAMES: Final = ("ConfChangeAddNode", "ConfChangeRemoveNode", "ConfChangeUpdateNode", "ConfChangeAddLearnerNode")
@@ -46,9 +46,9 @@ _TRANSITION_NAMES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """`changes`: (type, member id), done as one; none of them: leave the joint configuration.
+    """An atomic configuration change. `changes` are (type, member ID); if empty, it leaves the joint configuration.
 
-    `context` is the application's.
+    `context` is opaque application data.
     """
 
     changes: tuple[tuple[ChangeType, int], ...] = ()
@@ -67,11 +67,11 @@ class ConfChange:
 
     @property
     def auto_leave(self) -> bool:
-        """Whether the joint configuration is left without being asked to."""
+        """Whether the joint configuration is left automatically."""
         return self.transition is not Transition.JOINT_EXPLICIT
 
     def describe(self, *, single: bool) -> str:
-        """The text in log lines; `single`: of an entry that can hold only one change."""
+        """Formats the change for logs. `single`: it is a single-change entry."""
         texts = [f"type:{_CHANGE_NAMES[type_]} node_id:{member}" for type_, member in self.changes]
         if not single:
             texts = [f"transition:{_TRANSITION_NAMES[self.transition]}"] + [f"changes:{{{text}}}" for text in texts]

@@ -1,8 +1,8 @@
-"""From one configuration to the next: pure functions of (configuration, progress, change).
+"""Raft configuration transitions, as pure functions of (configuration, progress, change).
 
-Raft paper, section 6: a change of more than one voter goes through a joint configuration, in which both the incoming
-and the outgoing voters must agree; one voter more or less needs none (Raft thesis, section 4.1). A voter that becomes
-a learner stays a voter until the joint configuration is left (`learners_next`).
+Changing more than one voter requires a joint configuration, in which both the incoming and outgoing voters must agree
+(Raft paper, section 6). Adding or removing one voter does not (Raft thesis, section 4.1). A demoted voter keeps its
+vote until the joint configuration is left (`learners_next`).
 """
 
 from collections.abc import Callable, Iterable
@@ -20,7 +20,7 @@ Single: TypeAlias = tuple[ChangeType, int]
 
 
 class ChangeRefused(Exception):
-    """The change does not fit the configuration."""
+    """The change is invalid for the current configuration."""
 
 
 def _ids(members: Iterable[int]) -> str:
@@ -29,7 +29,7 @@ def _ids(members: Iterable[int]) -> str:
 
 @dataclass(slots=True)
 class Configuration:
-    """Who is in the group. `outgoing` is empty unless the configuration is joint. Learners are never voters."""
+    """The disjoint sets of voters and learners. `outgoing` is empty unless the configuration is joint."""
 
     incoming: set[int] = field(default_factory=set)
     outgoing: set[int] = field(default_factory=set)
@@ -43,13 +43,13 @@ class Configuration:
         return bool(self.outgoing)
 
     def copy(self) -> "Configuration":
-        """The same, to be changed."""
+        """A copy that can be modified."""
         return Configuration(
             set(self.incoming), set(self.outgoing), set(self.learners), set(self.learners_next), self.auto_leave
         )
 
     def conf_state(self) -> ConfState:
-        """As it is kept with a snapshot."""
+        """The form stored in snapshots."""
         return ConfState(
             tuple(sorted(self.incoming)),
             tuple(sorted(self.outgoing)),
@@ -73,17 +73,17 @@ class Configuration:
 
 @dataclass(slots=True)
 class TrackedMembers:
-    """A configuration and the progress of each of its members: exactly those, learners marked as such."""
+    """A configuration and the Progress of exactly its members, with learners marked."""
 
     configuration: Configuration
     progress: dict[int, Progress]
 
     def copy(self) -> "TrackedMembers":
-        """The same, to be changed."""
+        """A copy that can be modified."""
         return TrackedMembers(self.configuration.copy(), {member: pr.copy() for member, pr in self.progress.items()})
 
     def check(self) -> None:
-        """Assert what holds for every configuration."""
+        """Asserts the configuration's invariants."""
         conf, progress = self.configuration, self.progress
         members = conf.incoming | conf.outgoing | conf.learners
         assert members == progress.keys(), f"progress of {sorted(progress)} for {conf}"
@@ -95,7 +95,7 @@ class TrackedMembers:
 
 
 def simple(membership: TrackedMembers, changes: Iterable[Single], make: MakeProgress) -> TrackedMembers:
-    """The changes at once, without a joint configuration. Raises ChangeRefused, also if more than one voter changes."""
+    """Applies changes without joint consensus. Raises ChangeRefused, for example if several voters change."""
     if membership.configuration.joint:
         raise ChangeRefused("can't apply simple config change in joint config")
     after = membership.copy()
@@ -151,7 +151,7 @@ def change(membership: TrackedMembers, conf_change: ConfChange, make: MakeProgre
 
 
 def restore(state: ConfState, make: MakeProgress) -> TrackedMembers:
-    """The configuration that a snapshot names, built up from nothing by the changes that could have led to it."""
+    """Rebuilds a snapshot's configuration by applying equivalent changes to an empty one."""
     membership = TrackedMembers(Configuration(), {})
     incoming: list[Single] = [(ChangeType.ADD_VOTER, member) for member in state.voters]
     incoming += [(ChangeType.ADD_LEARNER, member) for member in (*state.learners, *state.learners_next)]
@@ -182,7 +182,7 @@ def _apply(membership: TrackedMembers, changes: Iterable[Single], make: MakeProg
     conf, progress = membership.configuration, membership.progress
     for type_, member in changes:
         if member == NOBODY:
-            continue  # so an application withdraws a change that is already in the log
+            continue  # lets the application cancel a change that is already in the log
         match type_:
             case ChangeType.ADD_VOTER:
                 _add_voter(conf, progress, member, make)

@@ -1,4 +1,4 @@
-"""What one member of a group is told once, at its start."""
+"""Static configuration of the Raft core."""
 
 from dataclasses import dataclass
 from enum import IntEnum
@@ -7,35 +7,35 @@ from kvorum.node.raft.core.messages import NO_LIMIT, NOBODY
 
 
 class ReadOnly(IntEnum):
-    """How a leader makes sure that it still leads before it answers a read."""
+    """How a leader confirms its leadership before serving a linearizable read."""
 
-    SAFE = 0  # a quorum answers a heartbeat sent after the read came
-    LEASE_BASED = 1  # it trusts its election timeout: clocks that run apart can make a read stale
+    SAFE = 0  # a quorum acknowledges a heartbeat sent after the read arrived
+    LEASE_BASED = 1  # relies on the election timeout; clock drift can cause stale reads
 
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Times are in ticks; sizes are those of entries on the wire, except max_uncommitted_bytes: of their data.
+    """Raft settings. Times are ticks. Sizes are encoded entry sizes, except max_uncommitted_bytes (payload only).
 
-    Raises ValueError when the values do not fit together.
+    Raises ValueError for inconsistent values.
     """
 
     id: int
     election_ticks: int  # a follower campaigns after one to two of these without a leader
     heartbeat_ticks: int
     async_storage_writes: bool = False
-    applied: int = 0  # what the application has applied already; 0: what the snapshot covers
-    max_message_bytes: int = NO_LIMIT  # of the entries in one append; a larger entry travels alone
+    applied: int = 0  # the applied index; 0: the snapshot's index
+    max_message_bytes: int = NO_LIMIT  # entries per append; a larger entry is sent alone
     max_applying_bytes: int = 0  # of entries handed out and not yet applied; 0: as max_message_bytes
-    max_uncommitted_bytes: int = NO_LIMIT  # what a leader takes in before it commits; one proposal may be larger
+    max_uncommitted_bytes: int = NO_LIMIT  # the leader's uncommitted tail; one proposal may exceed it
     max_inflight_messages: int = 256
     max_inflight_bytes: int = NO_LIMIT
     check_quorum: bool = False  # a leader without a quorum steps down; a member with a leader does not vote
     pre_vote: bool = False
     read_only: ReadOnly = ReadOnly.SAFE
-    max_pending_reads: int = 4096  # further ones are dropped; who asked asks again
-    quiet_commits: bool = False  # an append that only tells of a commit is not answered: its answer is never news
-    applies_at_once: bool = False  # no work orders to apply, nor to write a new commit index alone: see `node`
+    max_pending_reads: int = 4096  # further reads are dropped, and their senders retry
+    quiet_commits: bool = False  # an append that only advances the commit index gets no response
+    applies_at_once: bool = False  # no storage messages for applying or for commit-only writes: see `node`
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False  # the application makes sure that one is applied before the next
     step_down_on_removal: bool = False

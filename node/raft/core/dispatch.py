@@ -1,4 +1,4 @@
-"""Where a member's messages and ticks go: the rules of terms, then to what its role does with them."""
+"""The Raft core's `step` and `tick`: applies the term rules, then dispatches by role."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _FROM_LEADER: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, Message
 
 
 def tick(raft: Raft) -> None:
-    """A tick of the clock has passed."""
+    """Advances the logical clock by one tick."""
     if raft.role is Role.LEADER:
         leader.tick(raft)
         return
@@ -25,16 +25,16 @@ def tick(raft: Raft) -> None:
 
 
 def step(raft: Raft, message: Message) -> None:
-    """Take in a message, from another member or from this one's storage. Raises ProposalDropped."""
+    """Handles a message from a peer or from local storage. Raises ProposalDropped."""
     term = message.term
-    # 0: within the member, or a request that may have come a long way.
+    # Term 0 marks a local message or a forwarded request.
     if term and term != raft.term and not _step_term(raft, message):
         return
     (_STEP_ANY_ROLE.get(message.type) or _STEP[raft.role])(raft, message)
 
 
 def _step_term(raft: Raft, message: Message) -> bool:
-    """A message of another term: what this one's term becomes; returns whether the message still counts."""
+    """Applies the term rules to a message of another term; returns whether to process it further."""
     type_ = message.type
     name = MESSAGE_NAMES[type_]
     if message.term > raft.term:
@@ -44,7 +44,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
             if type_ is MessageType.PRE_VOTE:
                 return True
         elif type_ is MessageType.PRE_VOTE_RESP and not message.reject:
-            return True  # the term that was asked about, not one that anybody has
+            return True  # a pre-vote carries a prospective term
         raft.info(
             f"{raft.id:x} [term: {raft.term}] received a {name} message with higher term from "
             f"{message.sender:x} [term: {message.term}]"
@@ -53,7 +53,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
         return True
     if type_ is MessageType.HEARTBEAT or type_ is MessageType.APP:
         if raft.config.check_quorum or raft.config.pre_vote:
-            # With these options nobody's request for votes moves a leader of a lower term: this answer does.
+            # With these options a stale leader ignores vote requests, so this response makes it step down.
             raft.respond(MessageType.APP_RESP, message.sender, raft.term)
             return False
     elif type_ is MessageType.PRE_VOTE:
@@ -61,7 +61,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
         return False
     elif type_ is MessageType.STORAGE_APPEND_RESP:
         if message.index:
-            # What was written may have been replaced since, and that write may be under way.
+            # The written entries may since have been replaced by a write that is still in flight.
             raft.info(
                 f"{raft.id:x} [term: {raft.term}] ignored entry appends from a {name} message with lower term "
                 f"[term: {message.term}]"
@@ -77,7 +77,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
 
 
 def _appended(raft: Raft, message: Message) -> None:
-    """What a STORAGE_APPEND_RESP names is on disk."""
+    """Marks the contents of a STORAGE_APPEND_RESP as stable."""
     if message.index:
         raft.raft_log.stable_to(message.index, message.log_term)
     if message.snapshot is not None:
@@ -106,7 +106,7 @@ def _applied_to(raft: Raft, index: int, size_bytes: int) -> None:
     log.applied_to(max(index, log.applied), size_bytes)
     configuration = raft.tracker.configuration
     if configuration.auto_leave and log.applied >= raft.pending_conf_index and raft.role is Role.LEADER:
-        # Refused while leadership is being transferred; tried again with the next entry applied.
+        # Dropped during a leadership transfer; retried at the next applied entry.
         try:
             step(raft, Message(MessageType.PROP, entries=[(0, 0, EntryType.CONF_CHANGE_V2, b"")]))
         except ProposalDropped as error:
@@ -116,7 +116,7 @@ def _applied_to(raft: Raft, index: int, size_bytes: int) -> None:
 
 
 def _step_candidate(raft: Raft, message: Message) -> None:
-    """One that hears of a leader of its term follows."""
+    """A candidate becomes a follower on hearing from a leader of its term."""
     if message.type in _FROM_LEADER:
         raft.become_follower(message.term, message.sender)
         follower.step(raft, message)
@@ -138,4 +138,4 @@ _STEP_ANY_ROLE: Final[Mapping[MessageType, Callable[[Raft, Message], None]]] = {
     MessageType.VOTE: election.step_vote,
     MessageType.PRE_VOTE: election.step_vote,
 }
-"""What a member does the same in every role. A table: in Python 3.11 to name a member of an enum takes 0.1 us."""
+"""Handlers shared by all roles. A table, because an enum member lookup takes 0.1 us in Python 3.11."""

@@ -1,4 +1,4 @@
-"""Elections: to ask for votes, to give them, and to count them (Raft paper, 5.2; PreVote and leases: thesis, 9.6)."""
+"""Raft elections: requesting, granting and counting votes (paper, 5.2; pre-vote and leases: thesis, 9.6)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from kvorum.node.raft.core.quorum import VoteResult
 from kvorum.node.raft.core.state import Raft
 
 TRANSFER: Final = b"transfer"
-"""The context of a request for votes that the leader itself asked for: its lease does not stand in the way."""
+"""The context of a vote request during a leadership transfer, which overrides the leader lease."""
 
 _SCAN_BYTES: Final = 1 << 20
 
 
 class Campaign(IntEnum):
-    """Why, and so how, a member campaigns."""
+    """The type of an election campaign."""
 
     PRE_ELECTION = 0
     ELECTION = 1
@@ -26,12 +26,12 @@ class Campaign(IntEnum):
 
 
 def start(raft: Raft) -> None:
-    """No leader was heard of for too long, or the application wants this member to lead."""
+    """Campaigns after an election timeout or at the application's request."""
     _start(raft, Campaign.PRE_ELECTION if raft.config.pre_vote else Campaign.ELECTION)
 
 
 def start_transfer(raft: Raft) -> None:
-    """The leader wants this member to lead: it is known to live, so nobody needs to be asked beforehand."""
+    """Campaigns for a leadership transfer. The leader requested it, so pre-vote is skipped."""
     _start(raft, Campaign.TRANSFER)
 
 
@@ -52,7 +52,7 @@ def _start(raft: Raft, campaign: Campaign) -> None:
 
 def _has_unapplied_change(raft: Raft) -> bool:
     log = raft.raft_log
-    index = max(log.applied, log.first_index() - 1) + 1  # what is compacted is applied, told or not
+    index = max(log.applied, log.first_index() - 1) + 1  # compacted entries are always applied
     while index <= log.committed:
         entries = log.read(index, log.committed + 1, _SCAN_BYTES)
         if any(entry[2] != EntryType.NORMAL for entry in entries):
@@ -85,7 +85,7 @@ def _campaign(raft: Raft, campaign: Campaign) -> None:
 
 
 def in_lease(raft: Raft, message: Message) -> bool:
-    """Whether a request for votes is ignored: the leader was heard of within an election timeout."""
+    """Whether to ignore a vote request because the leader was active within the election timeout."""
     if (
         not raft.config.check_quorum
         or raft.lead == NOBODY
@@ -101,7 +101,7 @@ def in_lease(raft: Raft, message: Message) -> bool:
 
 
 def step_vote(raft: Raft, message: Message) -> None:
-    """Give a vote or refuse it. Learners vote too: they may have become voters and not know it yet."""
+    """Grants or rejects a vote. Learners vote too, because they may not have seen their promotion yet."""
     type_ = message.type
     pre_vote = type_ is MessageType.PRE_VOTE
     response = MessageType.PRE_VOTE_RESP if pre_vote else MessageType.VOTE_RESP
@@ -114,7 +114,7 @@ def step_vote(raft: Raft, message: Message) -> None:
         refuse(raft, message, response)
         return
     raft.info(f"{_judging(raft)} cast {_request(message, 'for')} at term {raft.term}")
-    # The term asked about: of a pre-vote it is one ahead of ours, and the asker drops answers of lower terms.
+    # Echo the request's term: in a pre-vote it is ahead of ours, and the candidate drops lower terms.
     raft.respond(response, message.sender, message.term)
     if not pre_vote:
         raft.election_elapsed = 0
@@ -122,7 +122,7 @@ def step_vote(raft: Raft, message: Message) -> None:
 
 
 def refuse(raft: Raft, message: Message, response: MessageType) -> None:
-    """Refuse a vote, in our own term: if it is higher, the asker learns of it."""
+    """Rejects a vote with our own term, so that a stale candidate learns of it."""
     raft.info(f"{_judging(raft)} rejected {_request(message, 'from')} at term {raft.term}")
     rejection = Message(response, message.sender, raft.id, raft.term, reject=True)
     if raft.id not in raft.tracker.progress:
@@ -146,13 +146,13 @@ def _request(message: Message, preposition: str) -> str:
 
 
 def step(raft: Raft, message: Message) -> None:
-    """A candidate or pre-candidate takes in a message. Raises ProposalDropped."""
+    """Handles a message as a candidate or pre-candidate. Raises ProposalDropped."""
     type_ = message.type
     match type_:
         case MessageType.VOTE_RESP | MessageType.PRE_VOTE_RESP:
             if message.reject and raft.raft_log.maybe_commit(message.log_term, message.commit):
                 raft.become_follower(raft.term, NOBODY)  # the configuration may change; see `refuse`
-            # In the same term there may still be answers to the pre-vote before this campaign.
+            # Late pre-vote responses can still arrive in the same term.
             elif (type_ is MessageType.PRE_VOTE_RESP) == (raft.role is Role.PRE_CANDIDATE):
                 _count(raft, message)
         case MessageType.PROP:

@@ -1,4 +1,4 @@
-"""What the core answers when it cannot do what it was asked."""
+"""Exceptions of the Raft core."""
 
 
 class ProposalDropped(Exception):
@@ -9,14 +9,14 @@ class ProposalDropped(Exception):
 
 
 class PeerNotFound(Exception):
-    """An answer from somebody who is no member (any more): it is ignored."""
+    """A response from a non-member was ignored."""
 
     def __init__(self) -> None:
         super().__init__("raft: cannot step as peer not found")
 
 
 class NotFromStorage(Exception):
-    """A message that only this member's own storage sends came from elsewhere: it is ignored."""
+    """A local storage message came from another sender and was ignored."""
 
     def __init__(self) -> None:
         super().__init__("raft: cannot step raft local message")

@@ -1,4 +1,4 @@
-"""What a follower does: take in what the leader sends, and pass on what only the leader can do."""
+"""The Raft follower role: handles appends, heartbeats and snapshots, and forwards requests to the leader."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvorum.node.raft.core.state import Raft
 
 
 def step(raft: Raft, message: Message) -> None:
-    """A follower takes in a message. Raises ProposalDropped."""
+    """Handles a message as a follower. Raises ProposalDropped."""
     type_ = message.type
     if type_ is MessageType.APP or type_ is MessageType.HEARTBEAT or type_ is MessageType.SNAP:
         raft.election_elapsed = 0
@@ -77,7 +77,7 @@ def _append(raft: Raft, message: Message) -> None:
         f"{raft.id:x} [logterm: {log.term_of(message.index) or 0}, index: {message.index}] rejected MsgApp "
         f"[logterm: {message.log_term}, index: {message.index}] from {message.sender:x}"
     )
-    # A guess where the logs may match lets the leader skip all entries of terms that it does not have.
+    # The hint lets the leader skip all entries of terms that it does not have.
     hint, hint_term = log.find_conflict(min(message.index, log.last_index()), message.log_term)
     raft.messages_after_append.append(
         Message(
@@ -116,7 +116,7 @@ def _snapshot(raft: Raft, message: Message) -> None:
 
 
 def _restore(raft: Raft, snapshot: Snapshot) -> bool:
-    """Begin again from a snapshot; False when it is not needed or not meant for this member."""
+    """Restores from a snapshot. Returns False if it is not needed or does not include this member."""
     log = raft.raft_log
     if snapshot.index <= log.committed:
         return False

@@ -1,4 +1,4 @@
-"""What a leader does with proposals, acknowledgements and the clock."""
+"""The Raft leader role: proposals, acknowledgements, quorum checks and leadership transfer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def begin(raft: Raft) -> None:
-    """Lead the term that this member has won: its first entry is an empty one."""
+    """Becomes leader after winning an election, and appends an empty entry."""
     raft.become_leader()
     accepted = append(raft, [(0, 0, EntryType.NORMAL, b"")])
     assert accepted, "an empty entry weighs nothing"
@@ -23,14 +23,14 @@ def begin(raft: Raft) -> None:
 
 
 def tick(raft: Raft) -> None:
-    """A tick of the clock has passed: check the quorum each election timeout, send heartbeats."""
+    """Advances the clock: sends heartbeats, and checks quorum once per election timeout."""
     raft.heartbeat_elapsed += 1
     raft.election_elapsed += 1
     if raft.election_elapsed >= raft.config.election_ticks:
         raft.election_elapsed = 0
         if raft.config.check_quorum and not _check_quorum(raft):
             return
-        raft.lead_transferee = NOBODY  # it did not take over in time
+        raft.lead_transferee = NOBODY  # the transfer timed out
     if raft.heartbeat_elapsed >= raft.config.heartbeat_ticks:
         raft.heartbeat_elapsed = 0
         replication.broadcast_heartbeat(raft, raft.read_only.last_context())
@@ -48,7 +48,7 @@ def _check_quorum(raft: Raft) -> bool:
 
 
 def step(raft: Raft, message: Message) -> None:
-    """A leader takes in a message. Raises ProposalDropped."""
+    """Handles a message as the leader. Raises ProposalDropped."""
     type_ = message.type
     if type_ is MessageType.PROP:
         _propose(raft, message)
@@ -72,7 +72,7 @@ def step(raft: Raft, message: Message) -> None:
 
 
 def _propose(raft: Raft, message: Message) -> None:
-    if not message.entries or raft.id not in raft.tracker.progress:  # the latter: removed while it led
+    if not message.entries or raft.id not in raft.tracker.progress:  # or this leader was removed
         raise ProposalDropped
     if raft.lead_transferee != NOBODY:
         raft.debug(
@@ -88,9 +88,9 @@ def _propose(raft: Raft, message: Message) -> None:
 
 
 def append(raft: Raft, entries: list[Entry]) -> bool:
-    """Entries for the log, their term and index still to be set. Returns False if too much is uncommitted.
+    """Assigns term and index and appends the entries. Returns False if too much is uncommitted.
 
-    Whatever the limit, one proposal is taken in when nothing is uncommitted, and an empty entry always.
+    Empty entries are always accepted, as is one proposal of any size when nothing is uncommitted.
     """
     size = payload_bytes(entries)
     uncommitted = raft.uncommitted_bytes
@@ -107,13 +107,13 @@ def append(raft: Raft, entries: list[Entry]) -> bool:
         index += 1
         stamped.append((term, index, type_, data))
     raft.raft_log.append(stamped)
-    # The leader's own acknowledgement, which it gets when the entries are on its disk.
+    # The leader's own acknowledgement, delivered once the entries are durable.
     raft.respond(MessageType.APP_RESP, raft.id, term, index=index)
     return True
 
 
 def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
-    """Entries are applied. The count is a lower bound: a leader does not count what it found in its log."""
+    """Subtracts applied entries. The total is a lower bound, since it excludes entries of earlier leaders."""
     if raft.uncommitted_bytes:
         raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - payload_bytes(entries))
 
@@ -125,7 +125,7 @@ def _refused(raft: Raft, message: Message, progress: Progress) -> None:
     )
     hint = message.reject_hint
     if message.log_term:
-        # The member has this term at the hint; where our log has a higher one behind it, they cannot match.
+        # The follower has this term at the hint, so our entries with a higher term cannot match.
         hint, _ = raft.raft_log.find_conflict(hint, message.log_term)
     if progress.maybe_decrease(message.index, hint):
         raft.debug(f"{raft.id:x} decreased progress of {message.sender:x} to [{progress}]")
@@ -136,7 +136,7 @@ def _refused(raft: Raft, message: Message, progress: Progress) -> None:
 
 def _acknowledged(raft: Raft, message: Message, progress: Progress) -> None:
     index = message.index
-    # The second: a probe that found nothing new still shows where the logs match.
+    # A probe that does not advance the match index still confirms it.
     if not progress.maybe_update(index) and not (progress.match == index and progress.state is ProgressState.PROBE):
         return
     member = message.sender
@@ -146,7 +146,7 @@ def _acknowledged(raft: Raft, message: Message, progress: Progress) -> None:
     elif state is ProgressState.PROBE:
         progress.become_replicate()
     elif progress.match + 1 >= raft.raft_log.first_index():
-        # Whatever it installed, from here on the log has what it needs; the snapshot on its way is not awaited.
+        # The follower can now continue from the log, so do not wait for the snapshot in flight.
         raft.debug(
             f"{raft.id:x} recovered from needing snapshot, resumed sending replication messages to {member:x} "
             f"[{progress}]"
@@ -194,7 +194,7 @@ def _transfer(raft: Raft, to: int, progress: Progress) -> None:
         raft.debug(f"{raft.id:x} is already leader. Ignored transferring leadership to self")
         return
     raft.info(f"{raft.id:x} [term {raft.term}] starts to transfer leadership to {to:x}")
-    raft.election_elapsed = 0  # it has one election timeout
+    raft.election_elapsed = 0  # the transfer gets one election timeout
     raft.lead_transferee = to
     if progress.match == raft.raft_log.last_index():
         _send_timeout_now(raft, to)
@@ -208,7 +208,7 @@ def _send_timeout_now(raft: Raft, to: int) -> None:
 
 
 def report_unreachable(raft: Raft, member: int) -> None:
-    """A message to `member` could not be sent: appends on their way are probably lost as well."""
+    """A send to `member` failed, so the appends in flight are probably lost too."""
     progress = raft.tracker.progress.get(member)
     if progress is None:
         raft.debug(f"{raft.id:x} no progress available for {member:x}")
@@ -220,7 +220,7 @@ def report_unreachable(raft: Raft, member: int) -> None:
 
 
 def report_snapshot(raft: Raft, member: int, *, failed: bool) -> None:
-    """The snapshot to `member` arrived, or did not. Then wait: for its acknowledgement, or for a heartbeat's."""
+    """Records the result of a snapshot transfer, then pauses until an append or heartbeat response."""
     progress = raft.tracker.progress.get(member)
     if progress is None:
         raft.debug(f"{raft.id:x} no progress available for {member:x}")
@@ -228,7 +228,7 @@ def report_snapshot(raft: Raft, member: int, *, failed: bool) -> None:
     if progress.state is not ProgressState.SNAPSHOT:
         return
     if failed:
-        progress.pending_snapshot = 0  # probe from where it was before
+        progress.pending_snapshot = 0  # probe from the previous position
     progress.become_probe()
     outcome = "failed" if failed else "succeeded"
     raft.debug(f"{raft.id:x} snapshot {outcome}, resumed sending replication messages to {member:x} [{progress}]")

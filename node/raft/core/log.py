@@ -1,4 +1,4 @@
-"""A member's log: what is on disk, what is not yet, and how far it is committed, applied and being applied."""
+"""The Raft core's log: stable and unstable entries, with the commit and applied indexes."""
 
 from collections.abc import Sequence
 
@@ -8,9 +8,9 @@ from kvorum.node.raft.core.unstable import Log, Unstable
 
 
 class RaftLog:
-    """applied <= applying <= committed <= last_index. `applying`: handed out to be applied.
+    """The Raft log. Invariant: applied <= applying (handed to the application) <= committed <= last_index.
 
-    At most `max_applying_bytes` of entries are handed out and not yet applied; a single larger entry is, alone.
+    At most `max_applying_bytes` are being applied at a time, or a single larger entry.
     """
 
     __slots__ = (
@@ -67,7 +67,7 @@ class RaftLog:
         return term, index
 
     def is_up_to_date(self, term: int, index: int) -> bool:
-        """Whether a log that ends in this entry is at least as good as ours (Raft paper, section 5.4.1)."""
+        """Whether a log that ends in this entry is at least as up to date as ours (Raft paper, section 5.4.1)."""
         return (term, index) >= self.last()
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
@@ -82,14 +82,14 @@ class RaftLog:
         return limited(entries + unstable.entries[: high - offset], max_bytes)
 
     def append(self, entries: list[Entry]) -> None:
-        """Add entries, replacing what follows the first one's index; never what is committed."""
+        """Appends entries, replacing any uncommitted suffix from the first one's index."""
         assert entries[0][1] > self.committed, f"entry {entries[0][1]} is behind commit index {self.committed}"
         self.unstable.append(entries)
 
     def maybe_append(self, term: int, index: int, entries: list[Entry], committed: int) -> int | None:
-        """What a leader sends: entries that follow the entry (term, index). The last index matched, None if not there.
+        """Appends a leader's entries after (term, index). Returns the last matched index, or None on a mismatch.
 
-        What the log has already is not written again; a conflict replaces it and all that follows.
+        Existing entries are not rewritten; a conflict truncates the log from there.
         """
         if self.term_of(index) != term:
             return None
@@ -102,7 +102,7 @@ class RaftLog:
         return last
 
     def _first_new(self, entries: list[Entry]) -> int:
-        """The place of the first entry that the log does not hold; the number of entries when it holds all."""
+        """The position of the first entry that the log lacks, or len(entries)."""
         for place, (term, index, _, _) in enumerate(entries):
             here = self.term_of(index)
             if here == term:
@@ -117,9 +117,9 @@ class RaftLog:
         return len(entries)
 
     def find_conflict(self, index: int, term: int) -> tuple[int, int]:
-        """(index, term) of the last entry up to `index` with a term up to `term`; term 0 when it is not known.
+        """(index, term) of the last entry up to `index` whose term is at most `term`; term 0 if unknown.
 
-        Another log that has `term` at `index` cannot equal this one behind that entry: terms never fall in a log.
+        Terms never decrease, so a log with `term` at `index` cannot match this one after that entry.
         """
         while index > 0:
             here = self.term_of(index)
@@ -139,9 +139,9 @@ class RaftLog:
             self.committed = index
 
     def maybe_commit(self, term: int, index: int) -> bool:
-        """A quorum holds everything up to `index`: commit that if it is news and of the leader's own `term`.
+        """Commits the quorum's `index` if it is new and belongs to the leader's `term`.
 
-        Raft paper, section 5.4.2: entries of earlier terms are committed only by one of this term behind them.
+        Entries of earlier terms are committed only indirectly (Raft paper, section 5.4.2).
         """
         if index > self.committed and self.term_of(index) == term:
             self.commit_to(index)
@@ -149,17 +149,17 @@ class RaftLog:
         return False
 
     def appliable_index(self, *, allow_unstable: bool) -> int:
-        """Up to where entries may be handed out to be applied."""
+        """The highest index that may be applied."""
         return self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)
 
     def has_next_committed(self, *, allow_unstable: bool) -> bool:
-        """Whether entries are to be handed out to be applied. None are before a snapshot is installed."""
+        """Whether entries are ready to apply. None are while a snapshot is pending."""
         if self._paused or self.unstable.snapshot is not None:
             return False
         return self.applying < self.appliable_index(allow_unstable=allow_unstable)
 
     def next_committed(self, *, allow_unstable: bool) -> list[Entry]:
-        """The entries to be handed out to be applied."""
+        """The next entries to apply."""
         last = self.appliable_index(allow_unstable=allow_unstable)
         if last <= self.applying or self._paused or self.unstable.snapshot is not None:
             return []
@@ -172,19 +172,19 @@ class RaftLog:
         assert self.applying < index <= self.committed
         self.applying = index
         self.applying_bytes += size_bytes
-        # Also when the next entry would not fit: else it would be handed out alone, whatever its size.
+        # Also pause if the next entry did not fit; otherwise it would be handed out alone despite the limit.
         self._paused = self.applying_bytes >= self._max_applying_bytes or (
             index < self.committed and index < self.appliable_index(allow_unstable=allow_unstable)
         )
 
     def applying_size(self, entries: Sequence[Entry]) -> int:
-        """What entries handed out count against the limit; nothing without one."""
+        """The size that counts against the applying limit; 0 if there is no limit."""
         if self._max_applying_bytes >= NO_LIMIT:
             return 0
         return sum([encoded_size(entry) for entry in entries])
 
     def applied_to(self, index: int, size_bytes: int) -> None:
-        """Everything up to `index` is applied; entries of this size are no longer under way."""
+        """Advances the applied index and releases `size_bytes` of the applying limit."""
         assert self.applied <= index <= self.committed, f"applied {index}, not in [{self.applied}, {self.committed}]"
         self.applied = index
         self.applying = max(self.applying, index)
@@ -199,11 +199,11 @@ class RaftLog:
         self.committed = self.applying = self.applied = index
 
     def snapshot(self) -> Snapshot | None:
-        """A snapshot to send; None: not now."""
+        """A snapshot to send, or None if it is temporarily unavailable."""
         return self.unstable.snapshot or self._storage.snapshot()
 
     def restore(self, snapshot: Snapshot) -> None:
-        """The log becomes this snapshot and nothing else."""
+        """Replaces the whole log with the snapshot."""
         self._log(
             LogLevel.INFO,
             f"log [{self}] starts to restore snapshot [index: {snapshot.index}, term: {snapshot.term}]",

@@ -1,4 +1,4 @@
-"""Who belongs to the group: changes proposed, changes applied, and what follows from them."""
+"""Admits and applies configuration changes in the Raft core."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.node.raft.core.state import Raft
 
 
 def admit(raft: Raft, entries: list[Entry]) -> list[Entry]:
-    """Of proposed entries: a change that must not enter the log now becomes an empty entry. Raises ProposalDropped."""
+    """Replaces proposed changes that are not allowed now with empty entries. Raises ProposalDropped."""
     result = entries
     for place, entry in enumerate(entries):
         if entry[2] == EntryType.NORMAL:
@@ -46,7 +46,7 @@ def _refusal(raft: Raft, change: ConfChange) -> str | None:
 
 
 def apply_change(raft: Raft, change: ConfChange) -> ConfState:
-    """The change is committed and applied: the configuration from now on. Raises ChangeRefused, changing nothing."""
+    """Applies a committed change and returns the new configuration. Raises ChangeRefused with nothing modified."""
     tracker = raft.tracker
     last_index = raft.raft_log.last_index()
     after = confchange.change(
@@ -56,7 +56,7 @@ def apply_change(raft: Raft, change: ConfChange) -> ConfState:
 
 
 def switch_to(raft: Raft, membership: TrackedMembers) -> ConfState:
-    """The configuration is another from now on; a leader acts upon it."""
+    """Switches to a new configuration, on which a leader acts immediately."""
     tracker = raft.tracker
     tracker.switch_to(membership)
     raft.read_only.last_quorum = ()

@@ -1,4 +1,4 @@
-"""The values that the consensus core takes in and hands out."""
+"""The Raft core's value types: entries, messages, snapshots and states."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ Entry: TypeAlias = tuple[int, int, int, bytes]
 
 
 class HardState(NamedTuple):
-    """What a member must not forget (Raft paper, figure 2, "persistent state"), and how far it knew of commits."""
+    """Raft's persistent state (paper, figure 2) plus the commit index."""
 
     term: int
     vote: int
@@ -21,19 +21,19 @@ NOBODY: Final = 0
 """The id that no member has: no leader, no vote."""
 
 QUIET: Final = b"quiet"
-"""The context of an APP whose answer would be no news. Who does not know it answers."""
+"""The context of an APP that needs no response. Releases that do not know it respond anyway."""
 
 APPEND_THREAD: Final = (1 << 64) - 1
-"""Where the storage writes go when they are asynchronous: what appends to the log and keeps the hard state."""
+"""The address of the local log and hard state writer, with asynchronous storage writes."""
 
 APPLY_THREAD: Final = (1 << 64) - 2
-"""Where committed entries go when storage writes are asynchronous."""
+"""The address of the local state machine, with asynchronous storage writes."""
 
 NO_LIMIT: Final = (1 << 64) - 1
 
 
 class LogLevel(IntEnum):
-    """How loud a line is that the core gives to its `log` callback."""
+    """The severity passed to the core's `log` callback."""
 
     DEBUG = 0
     INFO = 1
@@ -43,16 +43,16 @@ class LogLevel(IntEnum):
 
 
 class EntryType(IntEnum):
-    """What an entry's data is."""
+    """The type of a log entry."""
 
     NORMAL = 0
     CONF_CHANGE = 1  # exactly one change
     CONF_CHANGE_V2 = 2  # any number of changes; without data it leaves the joint configuration
-    FOUNDING = 3  # the shell's: a new group's first entry names its members; the core never makes one
+    FOUNDING = 3  # the bootstrap entry with the initial members; written by the shell, never the core
 
 
 class Role(IntEnum):
-    """What a member is in its term (Raft paper, figure 4; pre-candidate: Raft thesis, section 9.6)."""
+    """A member's Raft role (paper, figure 4; pre-candidate: thesis, section 9.6)."""
 
     FOLLOWER = 0
     CANDIDATE = 1
@@ -65,7 +65,7 @@ ROLE_NAMES: Final = ("StateFollower", "StateCandidate", "StateLeader", "StatePre
 
 
 class MessageType(IntEnum):
-    """What a message asks or answers."""
+    """The type of a Raft message."""
 
     PROP = 0
     APP = 1
@@ -81,7 +81,7 @@ class MessageType(IntEnum):
     READ_INDEX_RESP = 11
     PRE_VOTE = 12
     PRE_VOTE_RESP = 13
-    # Between the core and the storage of its own member; they never travel.
+    # Local storage messages, never sent over the network.
     STORAGE_APPEND = 14
     STORAGE_APPEND_RESP = 15
     STORAGE_APPLY = 16
@@ -93,7 +93,7 @@ MESSAGE_NAMES: Final = tuple("Msg" + type_.name.title().replace("_", "") for typ
 
 
 class SoftState(NamedTuple):
-    """What a member may forget: who leads, and what it is itself."""
+    """Volatile state: the current leader and this member's role."""
 
     lead: int
     role: Role
@@ -101,7 +101,7 @@ class SoftState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The answer to `read_index`: a read asked under `context` is linearizable once `index` is applied."""
+    """The result of `read_index`: the read identified by `context` is linearizable once `index` is applied."""
 
     index: int
     context: bytes
@@ -114,13 +114,13 @@ class ConfState:
     voters: tuple[int, ...] = ()
     voters_outgoing: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
-    learners_next: tuple[int, ...] = ()  # voters on their way out that become learners
+    learners_next: tuple[int, ...] = ()  # outgoing voters that become learners
     auto_leave: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state up to `index` exists outside the log; `data` is the application's, opaque here."""
+    """A snapshot of the state up to `index`. `data` is opaque application data."""
 
     index: int
     term: int
@@ -130,23 +130,18 @@ class Snapshot:
 
 @dataclass(slots=True)
 class Message:
-    """Any message; a field that a type does not use keeps its default. Who receives one must not change it.
+    """A Raft message. Unused fields keep their defaults. Receivers must not modify it.
 
-    | type | fields beside to, sender, term |
-    |---|---|
-    | PROP | entries (term and index still 0); no term |
-    | APP | log_term, index: the entry before `entries`; entries; commit; context `QUIET`: answer only to refuse |
-    | APP_RESP | index: matched up to here; or reject, index: of the refused APP, reject_hint and log_term: try here |
-    | VOTE, PRE_VOTE | log_term, index: the candidate's last entry; context `TRANSFER`: by the leader's own wish |
-    | VOTE_RESP, PRE_VOTE_RESP | reject |
-    | SNAP | snapshot |
-    | HEARTBEAT, HEARTBEAT_RESP | commit; context: of the last read that waits for a quorum |
-    | TRANSFER_LEADER | sender: who shall lead |
-    | READ_INDEX | entries: one whose data is the context; no term; log_term: the requester's term, or 0 |
-    | READ_INDEX_RESP | index, entries: as in the request |
-    | STORAGE_APPEND | entries, snapshot; term, vote, commit: the hard state, all 0 for none; responses |
-    | STORAGE_APPEND_RESP | log_term, index: stable up to here; snapshot: installed |
-    | STORAGE_APPLY, STORAGE_APPLY_RESP | entries; responses |
+    | type | fields beside to, sender, term | |---|---| | PROP | entries (term and index still 0); no term | | APP |
+    log_term, index: the entry before `entries`; entries; commit; context `QUIET`: respond only to reject | | APP_RESP |
+    index: matched up to here; or reject, index: of the rejected APP, reject_hint and log_term: retry here | | VOTE,
+    PRE_VOTE | log_term, index: the candidate's last entry; context `TRANSFER`: a leadership transfer | | VOTE_RESP,
+    PRE_VOTE_RESP | reject | | SNAP | snapshot | | HEARTBEAT, HEARTBEAT_RESP | commit; context: of the last read that
+    waits for a quorum | | TRANSFER_LEADER | sender: the transferee | | READ_INDEX | entries: one whose data is the
+    context; no term; log_term: the requester's term, or 0 | | READ_INDEX_RESP | index, entries: as in the request | |
+    STORAGE_APPEND | entries, snapshot; term, vote, commit: the hard state, all 0 for none; responses | |
+    STORAGE_APPEND_RESP | log_term, index: stable up to here; snapshot: installed | | STORAGE_APPLY, STORAGE_APPLY_RESP
+    | entries; responses |
     """
 
     type: MessageType
@@ -166,7 +161,7 @@ class Message:
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
-    """The size of the entries' data: empty entries weigh nothing."""
+    """The total payload size; empty entries count as 0."""
     if len(entries) == 1:
         return len(entries[0][3])
     return sum([len(entry[3]) for entry in entries])

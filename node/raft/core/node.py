@@ -1,21 +1,21 @@
-"""A member of a raft group as its shell sees it: calls in, one `Ready` after another out.
+"""RawNode, the Raft core's public interface: method calls in, `Ready` batches out.
 
-The shell's loop, storage writes in order (`async_storage_writes` off):
+The caller's loop with synchronous storage (`async_storage_writes` off):
 
     while node.has_ready():
         ready = node.ready()
         storage: ready.hard_state, ready.entries, ready.snapshot   (synced if ready.must_sync)
-        send ready.messages; apply ready.committed; answer ready.read_states
+        send ready.messages; apply ready.committed; serve ready.read_states
         node.advance()
 
-With asynchronous writes there is no `advance`: the messages of a Ready may be sent at once, and those to APPEND_THREAD
-and APPLY_THREAD are work orders, to be done in the order they came. When the first kind's entries, hard state and
-snapshot are on disk (synced if there is anything but a new commit index), its `responses` are delivered: to other
-members by the network, to this one by `step`. The second kind's when its entries are applied. A leader's disk then
-works beside its followers', and entries are handed out to be applied only once they are on this member's own disk.
+With asynchronous writes there is no `advance`, and messages may be sent immediately. Those to APPEND_THREAD and
+APPLY_THREAD must be processed in order. An append's `responses` are delivered, over the network or by `step`, once its
+entries, hard state and snapshot are written (and synced, unless only the commit index changed). An apply message's are
+delivered once its entries are applied. So the leader syncs in parallel with its followers, and entries are applied only
+when they are durable locally.
 
-A shell that sees to `committed` before it asks for the next Ready sets `applies_at_once`, and calls `applied` after it:
-it gets no orders for APPLY_THREAD. Nor any for a commit index that changed alone, which it keeps when it likes to.
+A caller that handles `committed` before the next Ready sets `applies_at_once` and then calls `applied`. It gets no
+APPLY_THREAD messages and no commit-only appends, and persists the commit index when it chooses.
 """
 
 from collections.abc import Mapping, Sequence
@@ -64,11 +64,11 @@ _WITHOUT_TERM: Final = frozenset({MessageType.PROP, MessageType.READ_INDEX})
 
 @dataclass(slots=True)
 class Ready:
-    """What is to be done now. None and empty: nothing of this kind.
+    """A batch of work for the caller. None or empty fields need no action.
 
-    `soft_state`, `hard_state`: changed since the last Ready. `entries`: for the log, replacing what follows the first
-    one's index. `snapshot`: to be installed, instead of the whole log. `committed`: to be applied, after `entries` are
-    on disk. `must_sync`: term, vote or entries must survive a loss of power before `messages` are sent.
+    `soft_state`, `hard_state`: set if changed. `entries`: to append, replacing any suffix from the first one's index.
+    `snapshot`: replaces the whole log. `committed`: to apply once `entries` are on disk. `must_sync`: term, vote or
+    entries must be fsynced before `messages` are sent.
     """
 
     soft_state: SoftState | None
@@ -83,7 +83,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """Where a member stands. `progress` is empty unless it leads."""
+    """A member's Raft status. `progress` is empty except on the leader."""
 
     id: int
     term: int
@@ -98,7 +98,7 @@ class RaftStatus:
 
 
 class RawNode:
-    """One member. Not thread-safe: one caller, one call at a time."""
+    """One Raft node. Not thread-safe."""
 
     __slots__ = ("_allow_unstable", "_applies_at_once", "_async", "_hard_state", "_on_advance", "_raft", "_soft_state")
 
@@ -111,9 +111,9 @@ class RawNode:
         random: Random,
         log: Log = lambda level, text: None,
     ) -> None:
-        """`hard_state` and `conf_state` as they were kept; the latter as of `config.applied`.
+        """`hard_state` and `conf_state` are the persisted ones, the latter as of `config.applied`.
 
-        `random` draws election timeouts; `log` gets a level and a line of text.
+        `random` randomizes election timeouts; `log` takes a level and a message.
         """
         self._raft = Raft(config, storage, hard_state, conf_state, random, log)
         self._async = config.async_storage_writes
@@ -124,7 +124,7 @@ class RawNode:
         self._on_advance: list[Message] = []
 
     def tick(self) -> None:
-        """A tick of the clock has passed."""
+        """Advances the logical clock by one tick."""
         dispatch.tick(self._raft)
 
     def campaign(self) -> None:
@@ -132,7 +132,7 @@ class RawNode:
         election.start(self._raft)
 
     def propose(self, *data: bytes) -> None:
-        """Propose entries, all or none, here or by way of the leader: silence promises nothing.
+        """Proposes all entries or none, forwarding to the leader if needed. They can still be lost silently.
 
         Raises ProposalDropped.
         """
@@ -140,10 +140,10 @@ class RawNode:
         dispatch.step(self._raft, Message(MessageType.PROP, sender=self._raft.id, entries=entries))
 
     def stamp_alone(self, data: Sequence[bytes]) -> list[Entry] | None:
-        """The entries in which a leader that is the group's only member proposes `data`; None: propose it instead.
+        """The single-member fast path: returns the entries for `data`, or None if `propose` must be used.
 
-        Nothing changes here. Once the caller has them on its disk, and before any other call, it says so by
-        `kept_alone`. Both together take a tenth of what the same takes by way of `propose` and two Readys, 45 us.
+        Changes no state. The caller persists the entries and calls `kept_alone` before any other method. Together they
+        take a tenth of the 45 us that `propose` and two Readys need.
         """
         raft = self._raft
         log = raft.raft_log
@@ -153,7 +153,7 @@ class RawNode:
         return [(raft.term, last + 1 + place, EntryType.NORMAL, each) for place, each in enumerate(data)]
 
     def kept_alone(self, entries: Sequence[Entry]) -> None:
-        """What `stamp_alone` gave is on disk: it is committed, and counts as applied."""
+        """Marks the durable entries from `stamp_alone` as committed and applied."""
         raft = self._raft
         index = entries[-1][1]
         raft.raft_log.kept(index)
@@ -163,26 +163,26 @@ class RawNode:
         self._hard_state = raft.hard_state()
 
     def propose_conf_change(self, change: ConfChange, *, single: bool = False) -> None:
-        """Propose a membership change. `single`: as an entry that can hold only one change. Raises ProposalDropped.
+        """Proposes a membership change, as a single-change entry if `single`. Raises ProposalDropped.
 
-        One that does not fit what is in the log already becomes an empty entry.
+        A change that conflicts with the log becomes an empty entry.
         """
         assert not single or (len(change.changes) == 1 and not change.enters_joint)
         type_ = EntryType.CONF_CHANGE if single else EntryType.CONF_CHANGE_V2
         dispatch.step(self._raft, Message(MessageType.PROP, entries=[(0, 0, type_, encode_change(change))]))
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """A committed change was handed out (all of them, in order): returns the configuration from now on.
+        """Applies a committed change and returns the new configuration. Call it for every change, in order.
 
-        With asynchronous writes this must not come after a later snapshot was taken in by `step`: do it with the Ready
-        that hands the entry out. Raises ChangeRefused, with nothing changed; every member refuses the same.
+        With asynchronous writes, call it for the Ready that delivers the entry, before `step` can accept a later
+        snapshot. Raises ChangeRefused with nothing modified, identically on every member.
         """
         return membership.apply_change(self._raft, change)
 
     def step(self, message: Message) -> None:
-        """Take in a message. Raises ProposalDropped, PeerNotFound, NotFromStorage.
+        """Handles a message. Raises ProposalDropped, PeerNotFound, NotFromStorage.
 
-        The sender's id is believed: that it is really theirs is for the transport to check.
+        The sender ID is trusted; the transport must verify it.
         """
         type_ = message.type
         if type_ >= MessageType.STORAGE_APPEND:
@@ -196,11 +196,11 @@ class RawNode:
         dispatch.step(self._raft, message)
 
     def transfer_leader(self, to: int) -> None:
-        """Ask for `to` to lead; it has an election timeout for it."""
+        """Starts a leadership transfer, which is aborted after one election timeout."""
         dispatch.step(self._raft, Message(MessageType.TRANSFER_LEADER, sender=to))
 
     def forget_leader(self) -> None:
-        """A follower that knows its leader to be gone votes at once, also within the lease."""
+        """Makes a follower forget a failed leader, so that it votes without waiting for the lease."""
         raft = self._raft
         if raft.role is not Role.FOLLOWER:
             return
@@ -211,10 +211,7 @@ class RawNode:
             raft.lead = NOBODY
 
     def read_index(self, context: bytes) -> None:
-        """Ask at which index a read is linearizable; a ReadState with this context answers, or nothing does.
-
-        A context is not used twice.
-        """
+        """Requests a read index. A ReadState with this unique context follows, unless the request is lost."""
         raft = self._raft
         request: list[Entry] = [(0, 0, EntryType.NORMAL, context)]
         if raft.config.thrifty_reads and raft.lead not in (NOBODY, raft.id):
@@ -233,7 +230,7 @@ class RawNode:
             leader.report_snapshot(self._raft, member, failed=failed)
 
     def status(self) -> RaftStatus:
-        """Where this member stands."""
+        """This member's Raft status."""
         raft = self._raft
         leads = raft.role is Role.LEADER
         return RaftStatus(
@@ -251,17 +248,17 @@ class RawNode:
 
     @property
     def id(self) -> int:
-        """This member."""
+        """This member's ID."""
         return self._raft.id
 
     @property
     def term(self) -> int:
-        """The present term."""
+        """The current term."""
         return self._raft.term
 
     @property
     def lead(self) -> int:
-        """Who leads, as far as this member knows; NOBODY."""
+        """The known leader, or NOBODY."""
         return self._raft.lead
 
     @property
@@ -281,12 +278,12 @@ class RawNode:
 
     @property
     def lead_transferee(self) -> int:
-        """To whom leadership is being handed on; NOBODY."""
+        """The target of the leadership transfer in progress, or NOBODY."""
         return self._raft.lead_transferee
 
     @property
     def may_change(self) -> bool:
-        """Whether a leader would take a membership change into its log now, and not as an empty entry."""
+        """Whether the leader would accept a membership change now, rather than replace it with an empty entry."""
         raft = self._raft
         log = raft.raft_log
         return log.applied >= raft.pending_conf_index and not raft.tracker.configuration.joint
@@ -301,20 +298,20 @@ class RawNode:
         return self._raft.tracker.is_singleton(self._raft.id)
 
     def is_alone(self) -> bool:
-        """Whether it is the only voter, and nobody learns from it."""
+        """Whether this member is the only voter and there are no learners."""
         return len(self._raft.tracker.progress) == 1 and self.is_singleton()
 
     @property
     def progress(self) -> Mapping[int, Progress]:
-        """What the leader knows of each member; not to be changed, and of no meaning elsewhere."""
+        """Replication progress by member. Read-only, and meaningful only on the leader."""
         return self._raft.tracker.progress
 
     def set_randomized_election_timeout(self, ticks: int) -> None:
-        """Until the next change of role: campaign after so many ticks without a leader."""
+        """Overrides the election timeout until the next role change."""
         self._raft.randomized_election_ticks = ticks
 
     def has_ready(self) -> bool:
-        """Whether anything is to be done. Called most often of all, so cheap tests guard the calls."""
+        """Whether there is work. This is the hottest method, so cheap tests guard the calls."""
         raft = self._raft
         log = raft.raft_log
         if raft.messages or raft.messages_after_append or raft.read_states:
@@ -329,7 +326,7 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """What is to be done now. What it hands out it does not hand out again."""
+        """Returns the pending work, each item only once."""
         assert not self._on_advance, "two Readys without an advance between them"
         raft = self._raft
         log = raft.raft_log
@@ -410,11 +407,11 @@ class RawNode:
             dispatch.step(self._raft, message)
 
     def _stable(self, snapshot: Snapshot | None) -> Message | None:
-        """What storage answers when everything up to this Ready is on disk; None if that is no news.
+        """The storage response for when everything up to this Ready is durable; None if nothing would change.
 
-        It names the end of the log and the present term, not the last entry written: when the term changes while a
-        write is under way, that write's answer no longer counts, since what it wrote may have been replaced; then the
-        answer of a later write (there is one, of the new term) must tell that the old entries are stable.
+        It names the end of the log and the current term, not the last entry written. If the term changes during a
+        write, that write's response is ignored, because its entries may have been replaced. The response to the new
+        term's write must then mark the older entries stable.
         """
         raft = self._raft
         log_term = index = 0

@@ -1,4 +1,4 @@
-"""What the leader knows of one member's log, and how much it may send it now."""
+"""The Raft leader's replication progress and flow control for each follower."""
 
 from collections import deque
 from enum import IntEnum
@@ -7,20 +7,20 @@ from kvorum.node.raft.core.messages import NO_LIMIT
 
 
 class ProgressState(IntEnum):
-    """How the leader feeds a member."""
+    """The replication mode of a follower."""
 
-    PROBE = 0  # where the logs part is not known: one message, then wait for an answer or a heartbeat's
-    REPLICATE = 1  # the logs match: send on without waiting, within the limits of what is in flight
-    SNAPSHOT = 2  # the entries needed are compacted: a snapshot is under way, nothing else is sent
+    PROBE = 0  # the match point is unknown: send one append, then wait for an append or heartbeat response
+    REPLICATE = 1  # the logs match: pipeline appends up to the in-flight limits
+    SNAPSHOT = 2  # the needed entries are compacted: only a snapshot is in flight
 
 
 PROGRESS_NAMES = ("StateProbe", "StateReplicate", "StateSnapshot")
 
 
 class Inflights:
-    """The appends sent and not yet acknowledged: (last index, size) in order, limited in number and in bytes.
+    """The window of unacknowledged appends, as (last index, size), limited by count and bytes.
 
-    The limit in bytes is passed by at most one message: there is room as long as it is not reached.
+    The last message may exceed the byte limit.
     """
 
     __slots__ = ("_messages", "bytes", "max_bytes", "max_messages")
@@ -51,17 +51,17 @@ class Inflights:
             self.bytes -= messages.popleft()[1]
 
     def clear(self) -> None:
-        """Forget them all: the member is fed from elsewhere in the log."""
+        """Empties the window when replication restarts from another index."""
         self._messages.clear()
         self.bytes = 0
 
 
 class Progress:
-    """One member as the leader sees it.
+    """The leader's replication state for one member.
 
-    `match`: its log is known to equal the leader's up to here. `next`: the next entry to send; match < next always.
-    `sent_commit`: the highest commit index it was told. `recent_active`: it was heard of since the last quorum check.
-    `paused`: nothing is to be sent before an answer, to this message or to a heartbeat, comes in.
+    `match`: the highest index known to be replicated. `next`: the next index to send, always above `match`.
+    `sent_commit`: the highest commit index sent. `recent_active`: it responded since the last quorum check. `paused`:
+    send nothing until an append or heartbeat response arrives.
     """
 
     __slots__ = (
@@ -88,7 +88,7 @@ class Progress:
         self.is_learner = is_learner
 
     def copy(self) -> "Progress":
-        """The same, with the same window of what is in flight; for a configuration that may yet be refused."""
+        """A copy with the same in-flight window, for a configuration change that may be rejected."""
         copy = Progress(
             self.match, self.next, self.inflights, is_learner=self.is_learner, recent_active=self.recent_active
         )
@@ -105,14 +105,14 @@ class Progress:
         self.inflights.clear()
 
     def become_probe(self) -> None:
-        """Ask anew where the logs match; behind a snapshot that was sent, if one was."""
+        """Probes for the match point, starting after the pending snapshot if there is one."""
         snapshot = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._enter(ProgressState.PROBE)
         self.next = max(self.match, snapshot) + 1
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
-        """The logs match up to `match`: send everything behind it."""
+        """Starts pipelining the entries after `match`."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
@@ -124,7 +124,7 @@ class Progress:
         self.sent_commit = index
 
     def sent_entries(self, count: int, size_bytes: int) -> None:
-        """An append with so many entries from `next` on was sent."""
+        """Records an append of `count` entries from `next`."""
         if self.state is ProgressState.REPLICATE:
             inflights = self.inflights
             if count:
@@ -137,11 +137,11 @@ class Progress:
                 self.paused = True
 
     def can_bump_commit(self, commit: int) -> bool:
-        """Whether telling `commit` can move the member's commit index: not when it knows of all it will have."""
+        """Whether sending `commit` could advance the follower's commit index."""
         return self.sent_commit < commit and self.sent_commit < self.next - 1
 
     def maybe_update(self, index: int) -> bool:
-        """The member holds the leader's log up to `index`; False when that is no news."""
+        """Advances `match` to `index`; returns False for a stale acknowledgement."""
         if index <= self.match:
             return False
         self.match = index
@@ -151,7 +151,7 @@ class Progress:
         return True
 
     def maybe_decrease(self, rejected: int, hint: int) -> bool:
-        """An append behind `rejected` was refused, the logs may match at `hint`; False when the answer is stale."""
+        """Handles a rejected append after `rejected`, backing up to `hint`. Returns False if the rejection is stale."""
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
                 return False

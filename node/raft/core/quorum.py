@@ -1,7 +1,7 @@
-"""What a majority of voters has: which index it holds, how it voted. Joint: both majorities must agree.
+"""Raft quorum calculations: the commit index and vote result of majority and joint configurations.
 
-Raft paper, section 6 (joint consensus). An empty set of voters agrees with everything, which makes a plain majority
-the joint one with nothing.
+A joint configuration needs both majorities (Raft paper, section 6). An empty voter set agrees with everything, so a
+plain majority is a joint one with an empty half.
 """
 
 from collections.abc import Collection, Mapping
@@ -11,7 +11,7 @@ from kvorum.node.raft.core.messages import NO_LIMIT
 
 
 class VoteResult(IntEnum):
-    """How an election stands."""
+    """The outcome of a vote so far."""
 
     PENDING = 1
     LOST = 2
@@ -19,7 +19,7 @@ class VoteResult(IntEnum):
 
 
 def majority_committed(voters: Collection[int], acked: Mapping[int, int]) -> int:
-    """The greatest index that a majority of `voters` acknowledged; who is not in `acked` has nothing.
+    """The highest index acknowledged by a majority; voters missing from `acked` count as 0.
 
     `NO_LIMIT` without voters.
     """
@@ -35,7 +35,7 @@ def joint_committed(incoming: Collection[int], outgoing: Collection[int], acked:
 
 
 def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """How `voters` voted; who is not in `votes` may still do it either way."""
+    """The majority's result; voters missing from `votes` are undecided."""
     if not voters:
         return VoteResult.WON
     granted = missing = 0
@@ -52,7 +52,7 @@ def majority_vote(voters: Collection[int], votes: Mapping[int, bool]) -> VoteRes
 
 
 def joint_vote(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """How both majorities voted: one that lost decides, both must win."""
+    """The joint result: lost if either half loses, won if both win."""
     first, second = majority_vote(incoming, votes), majority_vote(outgoing, votes)
     if first == second:
         return first

@@ -1,4 +1,4 @@
-"""Reads that wait until a quorum has confirmed the leader (Raft thesis, section 6.4)."""
+"""The Raft leader's queue of ReadIndex requests that await confirmation by a quorum (thesis, section 6.4)."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ from kvorum.node.raft.core.messages import Message
 
 @dataclass(slots=True)
 class PendingRead:
-    """A read that came when the commit index was `index`, and who has confirmed the leader since."""
+    """A read that arrived at commit index `index`, and its acknowledgements."""
 
     request: Message
     index: int
@@ -16,7 +16,7 @@ class PendingRead:
 
 
 class ReadOnlyQueue:
-    """Pending reads by context, oldest first. A quorum for one is a quorum for all before it."""
+    """Pending reads by context, oldest first. Confirming one confirms all earlier ones."""
 
     __slots__ = ("_reads", "last_quorum")
 
@@ -29,14 +29,14 @@ class ReadOnlyQueue:
         return len(self._reads)
 
     def add(self, index: int, request: Message) -> bytes:
-        """A read comes in; returns its context. One that is here already stays as it is."""
+        """Queues a read and returns its context. Duplicates are ignored."""
         context = request.entries[0][3]
         if context not in self._reads:
             self._reads[context] = PendingRead(request, index)
         return context
 
     def acknowledge(self, member: int, context: bytes) -> dict[int, bool]:
-        """`member` confirms the leader; returns who has, nobody when the read is no longer here."""
+        """Records an acknowledgement and returns all so far; empty if the read is not pending."""
         read = self._reads.get(context)
         if read is None:
             return {}
@@ -44,7 +44,7 @@ class ReadOnlyQueue:
         return read.acks
 
     def advance(self, context: bytes) -> list[PendingRead]:
-        """A quorum confirmed this read: it and all before it are done."""
+        """Removes and returns this confirmed read and all earlier ones."""
         done: list[PendingRead] = []
         if context in self._reads:
             for first in list(self._reads):

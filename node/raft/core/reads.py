@@ -1,4 +1,4 @@
-"""Linearizable reads: at which index, and may this leader still say so (Raft thesis, section 6.4).
+"""The ReadIndex protocol for linearizable reads in the Raft core (thesis, section 6.4).
 
 The leader's commit index is safe for a read if each member of a quorum was still in the leader's term at some moment
 after the read began: no later leader can have been elected before the read. `thrifty_reads` gets that evidence with
@@ -6,7 +6,7 @@ fewer messages, and uses no clock:
 
 - A follower's request carries the term that the follower had after its read began. If the follower and the leader are a
   quorum, no heartbeat is needed. This holds for that read only: the request may be older than other pending reads.
-- Heartbeats go to the quorum that confirmed the last round. If one of them is silent, the next tick asks all members.
+- Heartbeats go to the quorum that confirmed the last round. If one of them hangs, the next tick contacts all members.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvorum.node.raft.core.state import Raft
 
 
 def step_read(raft: Raft, message: Message) -> None:
-    """A leader is asked for a read index. It has none before an entry of its term is committed, not even alone."""
+    """Handles a ReadIndex request. Even a single voter must first commit an entry of its term."""
     if len(message.entries) != 1:
         raft.error(f"{raft.id:x} invalid format of MsgReadIndex, entries count: {len(message.entries)}")
     elif raft.committed_in_term():
@@ -31,7 +31,7 @@ def step_read(raft: Raft, message: Message) -> None:
 
 
 def release_pending(raft: Raft) -> None:
-    """An entry was committed: if it is of this term, the reads that waited for it may go on."""
+    """Resumes the waiting reads once an entry of this term is committed."""
     if raft.pending_reads and raft.committed_in_term():
         pending, raft.pending_reads = raft.pending_reads, []
         for message in pending:
@@ -39,7 +39,7 @@ def release_pending(raft: Raft) -> None:
 
 
 def acknowledged(raft: Raft, message: Message) -> None:
-    """A member answered a heartbeat that carried a read's context."""
+    """Handles a heartbeat response that carries a read's context."""
     context = message.context
     acks = raft.read_only.acknowledge(message.sender, context)
     if raft.tracker.vote_result(acks) is VoteResult.WON:
@@ -66,7 +66,7 @@ def _is_confirmed_by_requester(raft: Raft, request: Message) -> bool:
 
 
 def _confirm(raft: Raft, message: Message) -> None:
-    # While leadership is handed on, another member may be elected within this one's lease.
+    # During a transfer, another member can be elected within this leader's lease.
     leased = raft.config.read_only is ReadOnly.LEASE_BASED and raft.lead_transferee == NOBODY
     if leased or _is_confirmed_by_requester(raft, message) or raft.tracker.is_singleton(raft.id):
         _answer(raft, message, raft.raft_log.committed)

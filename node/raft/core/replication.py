@@ -1,4 +1,4 @@
-"""What a leader sends: entries, heartbeats, snapshots; and how it learns that entries are committed."""
+"""Raft log replication: the leader sends entries, heartbeats and snapshots, and advances the commit index."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from kvorum.node.raft.core.state import Raft
 
 
 def send_append(raft: Raft, to: int, *, if_empty: bool, for_commit: bool = False) -> bool:
-    """Send `to` the next entries, or a snapshot; without entries only `if_empty`. Returns whether anything was sent.
+    """Sends `to` the next entries or a snapshot, or an empty append if `if_empty`. Returns whether it sent anything.
 
-    `for_commit`: without entries it only tells of a commit. All entries sent before are answered on their own then.
+    `for_commit`: an empty append only carries the commit index; earlier entries get their own acknowledgements.
     """
     progress = raft.tracker.progress[to]
     if progress.is_paused():
@@ -23,8 +23,8 @@ def send_append(raft: Raft, to: int, *, if_empty: bool, for_commit: bool = False
     if previous_term is None:
         return _send_snapshot(raft, to, progress)
     entries: list[Entry] = []
-    # With the window full an empty append still goes out, after each heartbeat's answer: were all that fill the
-    # window lost, nothing else would bring the answer that frees it.
+    # With a full window, each heartbeat response still triggers an empty append. Otherwise replication would stall if
+    # all appends in flight were lost.
     last = log.last_index()
     if previous < last and (progress.state is not ProgressState.REPLICATE or not progress.inflights.full()):
         entries = log.read(previous + 1, last + 1, raft.config.max_message_bytes)
@@ -60,15 +60,14 @@ def _send_snapshot(raft: Raft, to: int, progress: Progress) -> bool:
 
 
 def broadcast_append(raft: Raft, *, for_commit: bool = False) -> None:
-    """Send everyone what is next, at least the commit index."""
+    """Sends all followers their next entries, or at least the commit index."""
     for member in raft.tracker.progress:
         if member != raft.id:
             send_append(raft, member, if_empty=True, for_commit=for_commit)
 
 
 def broadcast_heartbeat(raft: Raft, context: bytes, only: Collection[int] = ()) -> None:
-    """Send a heartbeat to all members, or `only` to some. Its commit index goes as far as the logs are known to
-    match."""
+    """Sends a heartbeat to all members, or `only` to some. Its commit index is capped at the follower's match index."""
     for member, progress in raft.tracker.progress.items():
         if member != raft.id and (not only or member in only):
             commit = min(progress.match, raft.raft_log.committed)
@@ -79,5 +78,5 @@ def broadcast_heartbeat(raft: Raft, context: bytes, only: Collection[int] = ()) 
 
 
 def maybe_commit(raft: Raft) -> bool:
-    """Commit what a quorum holds; returns whether that is news."""
+    """Advances the commit index to what a quorum holds; returns whether it moved."""
     return raft.raft_log.maybe_commit(raft.term, raft.tracker.committed())

@@ -1,12 +1,11 @@
-"""One member of a group: its state, and the changes of role.
+"""The state of a Raft node and its role transitions.
 
-What a member does in each role lies in `follower.py`, `election.py` and `leader.py`; what a leader sends in
-`replication.py`; who belongs to the group in `membership.py`; reads in `reads.py`. Those are functions of the state
-here, and `dispatch.py` calls them. Names and messages are those of the Raft paper and thesis; the traces under
-`tests/node/raft` show every one.
+`dispatch.py` calls the functions that operate on it: the roles in `follower.py`, `election.py` and `leader.py`, and
+`replication.py`, `membership.py` and `reads.py`. Names follow the Raft paper and thesis; the traces under
+`tests/node/raft` show every message.
 
-Whatever a function does not return it leaves in `messages` (to be sent at once), `messages_after_append` (to be sent
-when everything in the log and the hard state as of now is on disk) and `read_states`; `node.py` hands them out.
+Output accumulates in `messages` (send immediately), `messages_after_append` (send once the current log and hard state
+are durable) and `read_states`. `node.py` returns it to the caller.
 """
 
 from random import Random
@@ -31,7 +30,7 @@ from kvorum.node.raft.core.unstable import Log
 
 
 class Raft:
-    """The state of one member. `term`, `vote` and the log must reach the disk before anyone hears of them."""
+    """The state of one Raft node. `term`, `vote` and the log must be durable before they are acknowledged."""
 
     __slots__ = (
         "config",
@@ -110,27 +109,27 @@ class Raft:
         )
 
     def debug(self, text: str) -> None:
-        """A log line for whoever studies the protocol."""
+        """Logs a protocol detail."""
         self.log(LogLevel.DEBUG, text)
 
     def info(self, text: str) -> None:
-        """A log line for the operator."""
+        """Logs an event for the operator."""
         self.log(LogLevel.INFO, text)
 
     def warn(self, text: str) -> None:
-        """A log line that asks for attention."""
+        """Logs a warning."""
         self.log(LogLevel.WARN, text)
 
     def error(self, text: str) -> None:
-        """A log line about what must not be; the message that brought it is dropped."""
+        """Logs a protocol violation; the offending message is dropped."""
         self.log(LogLevel.ERROR, text)
 
     def soft_state(self) -> SoftState:
-        """What need not be on disk."""
+        """The volatile state."""
         return SoftState(self.lead, self.role)
 
     def hard_state(self) -> HardState:
-        """What must be on disk."""
+        """The persistent state."""
         return HardState(self.term, self.vote, self.raft_log.committed)
 
     def promotable(self) -> bool:
@@ -139,11 +138,11 @@ class Raft:
         return progress is not None and not progress.is_learner and self.raft_log.unstable.snapshot is None
 
     def committed_in_term(self) -> bool:
-        """Whether an entry of this term is committed: only then does a leader know what is (paper, section 8)."""
+        """Whether an entry of this term is committed; only then is a leader's commit index current (paper, 8)."""
         return self.raft_log.term_of(self.raft_log.committed) == self.term
 
     def reset(self, term: int) -> None:
-        """A term or a role begins: what belonged to the last one is forgotten."""
+        """Resets the state for a new term or role."""
         if self.term != term:
             self.term = term
             self.vote = NOBODY
@@ -167,7 +166,7 @@ class Raft:
         self.info(f"{self.id:x} became follower at term {self.term}")
 
     def become_candidate(self) -> None:
-        """Ask for votes in the next term."""
+        """Becomes a candidate in the next term."""
         assert self.role is not Role.LEADER
         self.reset(self.term + 1)
         self.vote = self.id
@@ -175,7 +174,7 @@ class Raft:
         self.info(f"{self.id:x} became candidate at term {self.term}")
 
     def become_pre_candidate(self) -> None:
-        """Ask whether votes would be given; neither the term nor the vote changes."""
+        """Starts a pre-vote, which changes neither term nor vote."""
         assert self.role is not Role.LEADER
         self.tracker.votes = {}
         self.lead = NOBODY
@@ -183,7 +182,7 @@ class Raft:
         self.info(f"{self.id:x} became pre-candidate at term {self.term}")
 
     def become_leader(self) -> None:
-        """Lead this term; `leader.begin` does what a leader does first."""
+        """Becomes leader; `leader.begin` then takes the first actions."""
         assert self.role is not Role.FOLLOWER
         self.reset(self.term)
         self.lead = self.id
@@ -191,9 +190,9 @@ class Raft:
         progress = self.tracker.progress[self.id]
         progress.become_replicate()
         progress.recent_active = True
-        # There may be a change among the entries not yet applied; waiting for all of them is simpler than looking.
+        # The unapplied entries may contain a change; waiting for all of them is simpler than scanning.
         self.pending_conf_index = self.raft_log.last_index()
 
     def respond(self, type_: MessageType, to: int, term: int, *, index: int = 0, reject: bool = False) -> None:
-        """Send a vote or an acknowledgement: only when what it promises is on disk."""
+        """Queues a vote or acknowledgement, to be sent once the state that it promises is durable."""
         self.messages_after_append.append(Message(type_, to, self.id, term, index=index, reject=reject))

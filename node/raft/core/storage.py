@@ -1,4 +1,4 @@
-"""What the core reads of the log on disk, and a log in memory for simulations."""
+"""The Raft core's interface to stable storage, and an in-memory implementation for simulations."""
 
 from collections.abc import Sequence
 from typing import Protocol
@@ -7,10 +7,10 @@ from kvorum.node.raft.core.messages import NO_LIMIT, ConfState, Entry, HardState
 
 
 class Storage(Protocol):
-    """The stable log. Only what the core was told is stable may be missing from the core's own memory.
+    """The stable log. The core keeps entries in memory until they are reported stable.
 
-    What changes it (appends, compaction, installed snapshots) happens between two calls of the core, never within one.
-    Only entries that were handed out to be applied may be compacted.
+    Appends, compaction and snapshot installation happen only between calls into the core. Only entries that were handed
+    out for applying may be compacted.
     """
 
     @property
@@ -35,9 +35,9 @@ class Storage(Protocol):
         ...
 
     def snapshot(self) -> Snapshot | None:
-        """A snapshot for a member that needs entries older than first_index; None: not now, ask again later.
+        """A snapshot for a follower that needs entries before first_index; None if temporarily unavailable.
 
-        Of the newest state applied: a member refuses one whose configuration does not name it.
+        It must be recent: a follower rejects a snapshot whose configuration does not include it.
         """
         ...
 
@@ -55,12 +55,12 @@ def limited(entries: list[Entry], max_bytes: int) -> list[Entry]:
 
 
 class MemoryStorage:
-    """A stable log in memory: everything written is stable at once. Implements `Storage`."""
+    """An in-memory `Storage` whose writes are immediately stable."""
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, 0, 0)
         self.installed = Snapshot(0, 0, ConfState())
-        self.offered: Snapshot | None = None  # what `snapshot` gives; none: the one installed, if any
+        self.offered: Snapshot | None = None  # returned by `snapshot`; if None, the installed one is
         self._boundary = (0, 0)  # (index, term) of the entry before the first
         self._entries: list[Entry] = []
 
@@ -96,7 +96,7 @@ class MemoryStorage:
         return self.installed if self.installed.index else None
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Write entries without a gap; what follows the first one's index is replaced, what was compacted is not."""
+        """Appends contiguous entries, replacing any suffix from the first one's index. Compacted ones are skipped."""
         if not entries:
             return
         boundary = self._boundary[0]
@@ -111,7 +111,7 @@ class MemoryStorage:
         self._entries += entries
 
     def install(self, snapshot: Snapshot) -> None:
-        """The log begins behind the snapshot; every entry is dropped."""
+        """Replaces all entries with the snapshot."""
         assert snapshot.index > self.installed.index, "a snapshot older than the one installed"
         self.installed = snapshot
         self._boundary = (snapshot.index, snapshot.term)

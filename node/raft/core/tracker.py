@@ -1,4 +1,4 @@
-"""What the group as a whole has: its configuration, everyone's progress, the votes of an election."""
+"""Tracks the Raft group's configuration, each member's replication progress, and election votes."""
 
 from kvorum.node.raft.core import confchange
 from kvorum.node.raft.core.confchange import Configuration, TrackedMembers
@@ -8,7 +8,7 @@ from kvorum.node.raft.core.quorum import VoteResult, joint_vote, majority_vote
 
 
 class Tracker:
-    """`progress` by member id, in ascending order of the ids, so that whoever goes through it sends in that order."""
+    """The progress tracker. `progress` is sorted by member ID, which fixes the order of sends."""
 
     __slots__ = ("configuration", "max_inflight_bytes", "max_inflight_messages", "progress", "votes")
 
@@ -20,16 +20,16 @@ class Tracker:
         self.votes: dict[int, bool] = {}
 
     def membership(self) -> TrackedMembers:
-        """What a change starts from."""
+        """The current configuration and progress, as input to a change."""
         return TrackedMembers(self.configuration, self.progress)
 
     def switch_to(self, membership: TrackedMembers) -> None:
-        """The configuration is another from now on."""
+        """Switches to a new configuration."""
         self.configuration = membership.configuration
         self.progress = {member: membership.progress[member] for member in sorted(membership.progress)}
 
     def new_progress(self, last_index: int, *, is_learner: bool) -> Progress:
-        """Of a member that was just added: nothing is known of it, and it counts as active until it had its chance."""
+        """The progress of a new member, which counts as active until the next quorum check."""
         inflights = Inflights(self.max_inflight_messages, self.max_inflight_bytes)
         return Progress(0, max(last_index, 1), inflights, is_learner=is_learner, recent_active=True)
 
@@ -38,7 +38,7 @@ class Tracker:
         return confchange.restore(state, lambda is_learner: self.new_progress(last_index, is_learner=is_learner))
 
     def reset(self, member: int, last_index: int) -> None:
-        """A new term begins: nothing is known of anyone but `member`, this one. No votes."""
+        """Resets the votes and all progress for a new term. `member` is the local one."""
         self.votes = {}
         for other, progress in self.progress.items():
             inflights = Inflights(self.max_inflight_messages, self.max_inflight_bytes)
@@ -54,7 +54,7 @@ class Tracker:
         """The greatest index that a quorum holds."""
         configuration = self.configuration
         progress = self.progress
-        # For every acknowledgement: 0.4 us with three voters, a third of what asking `joint_committed` takes.
+        # Runs for every acknowledgement: 0.4 us with three voters, a third of `joint_committed`.
         matches = [progress[voter].match for voter in configuration.incoming]
         if not matches:
             return NO_LIMIT
@@ -66,14 +66,14 @@ class Tracker:
         return index
 
     def vote_result(self, votes: dict[int, bool]) -> VoteResult:
-        """What a quorum says, given who said what."""
+        """The quorum's result for these votes."""
         configuration = self.configuration
         if not configuration.outgoing:
             return majority_vote(configuration.incoming, votes)
         return joint_vote(configuration.incoming, configuration.outgoing, votes)
 
     def tally(self) -> tuple[int, int, VoteResult]:
-        """(granted, rejected, result) of the election; votes of those who are no voters do not count."""
+        """(granted, rejected, result) of the election, ignoring non-voters."""
         granted = rejected = 0
         for member, progress in self.progress.items():
             vote = None if progress.is_learner else self.votes.get(member)
@@ -83,7 +83,7 @@ class Tracker:
         return granted, rejected, self.vote_result(self.votes)
 
     def quorum_active(self) -> bool:
-        """Whether a quorum was heard of since the last check."""
+        """Whether a quorum has responded since the last check."""
         active = {member: pr.recent_active for member, pr in self.progress.items() if not pr.is_learner}
         return self.vote_result(active) is VoteResult.WON
 

@@ -1,4 +1,4 @@
-"""The end of the log that is not yet known to be on disk, and a snapshot that is not yet installed."""
+"""The unstable tail of the Raft log: entries that are not yet durable, and a snapshot that is not yet installed."""
 
 from collections.abc import Callable
 from typing import TypeAlias
@@ -6,13 +6,13 @@ from typing import TypeAlias
 from kvorum.node.raft.core.messages import Entry, LogLevel, Snapshot
 
 Log: TypeAlias = Callable[[LogLevel, str], None]
-"""Where log lines go."""
+"""The logging callback."""
 
 
 class Unstable:
-    """`entries[i]` has index `offset + i`; those before `offset_in_progress` are handed out to be written.
+    """The unstable entries. `entries[i]` has index `offset + i`; those before `offset_in_progress` are being written.
 
-    `offset` may lie before the end of the stable log: the next write then replaces what follows there.
+    If `offset` is inside the stable log, the next write truncates the log there.
     """
 
     __slots__ = ("_log", "entries", "offset", "offset_in_progress", "snapshot", "snapshot_in_progress")
@@ -40,11 +40,11 @@ class Unstable:
         return snapshot.term if snapshot is not None and snapshot.index == index else None
 
     def next_entries(self) -> list[Entry]:
-        """What is still to be handed out."""
+        """The entries that are not yet being written."""
         return self.entries[self.offset_in_progress - self.offset :]
 
     def has_next_entries(self) -> bool:
-        """Whether anything is still to be handed out."""
+        """Whether any entry is not yet being written."""
         return self.offset_in_progress - self.offset < len(self.entries)
 
     def next_snapshot(self) -> Snapshot | None:
@@ -52,12 +52,12 @@ class Unstable:
         return None if self.snapshot_in_progress else self.snapshot
 
     def accept(self) -> None:
-        """Everything here is handed out."""
+        """Marks everything as being written."""
         self.offset_in_progress = self.offset + len(self.entries)
         self.snapshot_in_progress = self.snapshot is not None
 
     def stable_to(self, index: int, term: int) -> None:
-        """The log on disk equals this one up to entry `index` of `term`, and no write under way will change that."""
+        """Marks the log stable up to (`index`, `term`). No write in flight may overwrite that prefix."""
         here = self.term_of(index)
         if here is None:
             self._log(LogLevel.INFO, f"entry at index {index} missing from unstable log; ignoring")
@@ -81,7 +81,7 @@ class Unstable:
             self.snapshot_in_progress = False
 
     def restore(self, snapshot: Snapshot) -> None:
-        """The log becomes this snapshot and nothing else."""
+        """Replaces the whole log with the snapshot."""
         self.entries = []
         self.offset = self.offset_in_progress = snapshot.index + 1
         self.snapshot = snapshot

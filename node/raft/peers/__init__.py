@@ -1,1 +1,1 @@
-"""How members speak with each other: raft's messages over gRPC, on the peer URLs."""
+"""The peer transport: Raft messages over gRPC on the peer URLs."""

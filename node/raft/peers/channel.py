@@ -1,4 +1,4 @@
-"""The way to another member's peer URL: a channel of the wire, TLS included. For any process of this member."""
+"""Creates gRPC channels to peer URLs, including TLS, for any process of the member."""
 
 from __future__ import annotations
 
@@ -12,27 +12,26 @@ from kvorum.wire.client import Channel
 from kvorum.wire.limits import MIB, ClientLimits
 
 CONNECT_TIMEOUT_S: Final = 3.0
-"""One attempt: three round trips with TLS, for members on two continents."""
+"""Timeout per attempt: allows three intercontinental round trips for TLS."""
 
 UNSENT_BYTES: Final = 128 * 1024
-"""What the kernel takes of a connection beyond what is under way. It would take up to 4 MiB, which at 10 Mbit/s is more
-than three seconds in which no heartbeat passes; what it does not take waits in streams that are served in turns."""
+"""Limit on unsent data in the kernel. The default of up to 4 MiB would delay heartbeats by over 3 s at 10 Mbit/s. The
+rest waits in per-stream queues that are served round-robin."""
 
 MESSAGE_BYTES: Final = 128 * MIB
 """The largest message between members. A batch holds about 1 MiB unless it is one request, which may be as large as the
 largest --max-request-bytes of any member."""
 
 BULK_QUEUE_BYTES: Final = 32 * MIB
-"""Batches of entries that wait for a connection that is too slow for them. 32 MiB are a quarter of a second of a
-gigabit network; a member that is further behind is better fed from the log. More than the core has in flight to a
-member (max_inflight_bytes), so that in order it is never reached. At it: batches are dropped."""
+"""Limit on entries queued for a slow connection; further batches are dropped. It is 0.25 s at 1 Gbit/s, and a follower
+further behind is better served from the log. It exceeds max_inflight_bytes, so it is normally never reached."""
 
 PEER_CLIENT_LIMITS: Final = ClientLimits(
-    message_bytes=64 * 1024,  # the other member only answers
+    message_bytes=64 * 1024,  # the peer sends only responses
     unfinished_bytes=MIB,
     stream_queue_bytes=BULK_QUEUE_BYTES + MESSAGE_BYTES,
     connect_timeout_s=CONNECT_TIMEOUT_S,
-    backoff_first_s=0.0,  # when to try again is the owner's decision
+    backoff_first_s=0.0,  # the caller controls retries
     backoff_max_s=0.0,
     waiting_calls=64,
     unsent_bytes=UNSENT_BYTES,
@@ -42,12 +41,12 @@ PEER_CLIENT_LIMITS: Final = ClientLimits(
 def peer_channel(
     url: str, tls: PeerTls | None, limits: ClientLimits = PEER_CLIENT_LIMITS, context: ssl.SSLContext | None = None
 ) -> Channel:
-    """A channel to a peer URL (http, https, unix, unixs); it connects with its first call.
+    """A channel to a peer URL (http, https, unix, unixs), which connects on its first call.
 
-    `context` is what `tls` says, for those who connect more than once (`kvorum.node.tls.connecting`).
+    `context` is a reusable SSL context for `tls` (`kvorum.node.tls.connecting`).
 
-    Raises ValueError for a URL that is none, or that needs `tls`; OSError for TLS files that cannot be used. A
-    certificate that is not let in fails the calls with UNAVAILABLE, as a listener that is not there does.
+    Raises ValueError if the URL is invalid or needs `tls`, and OSError for unusable TLS files. A rejected certificate
+    fails calls with UNAVAILABLE, like a refused connection.
     """
     parsed = parse_url(url)
     address = f"unix:{parsed.socket_path}" if parsed.is_unix else parsed.host

@@ -1,4 +1,4 @@
-"""Batches of the core's messages as bytes, and back.
+"""The wire encoding of Raft message batches between peers.
 
 A batch is one or more messages, one after the other. A message, little-endian:
 
@@ -14,7 +14,7 @@ A batch is one or more messages, one after the other. A message, little-endian:
 | 24 per entry | term, index, length of the data, type, padding |
 | n | the entries' data, one after the other |
 
-The heads of all entries stand together, so that C code reads them at once. A snapshot is index, term, length of its
+The entry headers are contiguous, so that one C call decodes them all. A snapshot is index, term, length of its
 data (8 bytes each), the numbers of voters, outgoing voters, learners and next learners (2 bytes each), auto_leave (1),
 padding (7); then these members' ids, then the data.
 """
@@ -35,20 +35,20 @@ _REJECT: Final = 1
 _WITH_SNAPSHOT: Final = 2
 
 _TYPES: Final = tuple(MessageType)[: MessageType.PRE_VOTE_RESP + 1]
-"""The types that travel: those behind are between the core and the storage of its own member."""
+"""The network message types; later ones are local storage messages."""
 
 _TOP_ENTRY_TYPE: Final = max(EntryType)
 _PLAUSIBLE: Final = 1 << 62
-"""No term and no index comes here in a cluster's life: what is as large would only break sums and records later."""
+"""No real term or index gets this large; such values would overflow arithmetic and WAL records."""
 
 MESSAGE_BYTES: Final = _MESSAGE.size
 ENTRY_BYTES: Final = _ENTRY.size
 
 
 def encode(messages: Sequence[Message]) -> list[bytes]:
-    """The bytes of a batch in parts, to be joined with what else leaves; no entry's data is copied here.
+    """Encodes a batch as a list of buffers, without copying entry data.
 
-    0.8 us for a message without entries, 0.2 to 1 us for each entry; joining a mebibyte takes 30 us.
+    0.8 us per message plus 0.2 to 1 us per entry; joining 1 MiB takes 30 us.
     """
     parts: list[bytes] = []
     append = parts.append
@@ -87,8 +87,8 @@ def encode(messages: Sequence[Message]) -> list[bytes]:
 
 
 def decode(data: bytes) -> list[Message]:
-    """The messages of a batch. Raises ValueError for anything that `encode` does not make, except that ids are not
-    looked at, and that entries need follow one another only in an APP."""
+    """Decodes a batch; raises ValueError if it is malformed. Member IDs are not checked, and entries must be contiguous
+    only in an APP."""
     messages: list[Message] = []
     end = len(data)
     if not end:
@@ -171,7 +171,7 @@ def _decode_entries(data: bytes, at: int, count: int) -> tuple[list[Entry], int]
 
 
 def _ascending(entries: Sequence[Entry]) -> bool:
-    """Whether indexes go up by one and terms never down."""
+    """Whether indexes are consecutive and terms never decrease."""
     before_term, before, _, _ = entries[0]
     for term, index, _, _ in entries[1:]:
         before += 1

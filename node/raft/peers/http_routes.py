@@ -1,4 +1,4 @@
-"""The HTTP pages of a peer listener (HT25, HT26): what members, of whatever make, ask each other before they serve."""
+"""The etcd-compatible HTTP endpoints of a peer listener, for bootstrap and corruption checks (HT25, HT26)."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _NOT_DECIDED: Final = "not_decided"
 HASH_QUESTION_MAX_BYTES: Final = 1024
 
 AskHash = Callable[[int, Callable[[PeerHash | Status], None]], None]
-"""Asks for this member's hash at a revision (0: the current one), and is called back once."""
+"""Requests this member's hash at a revision (0: current) and calls back once."""
 
 
 class PeerRoutes:
-    """Serves /version and /members, and with `ask_hash` /members/hashkv; anything else is not found."""
+    """The handler of /version, /members and, with `ask_hash`, /members/hashkv. Other paths return 404."""
 
     def __init__(
         self,
@@ -71,7 +71,7 @@ class PeerRoutes:
         request.respond(200, (*headers, (REQUIRES_HEADER.encode(), required)) if required else headers, body)
 
     def _hash_page(self, request: Request) -> None:
-        """The hash of this member's data at the revision that is asked for (H13)."""
+        """Serves this member's hash at the requested revision (H13)."""
         cluster_id = request.header(CLUSTER_ID_HEADER.lower().encode())
         if cluster_id and cluster_id.encode() != self._cluster[0][1]:
             request.text(412, f"{Finding.OTHER_CLUSTER}\n")
@@ -101,7 +101,7 @@ class PeerRoutes:
 
 
 def version_page(cluster_version: str) -> bytes:
-    """The page /version; `cluster_version` is "" when it is not known yet."""
+    """The body of /version; `cluster_version` is "" if not yet known."""
     versions = {
         "etcdserver": API_VERSION,
         "etcdcluster": cluster_version or _NOT_DECIDED,
@@ -111,7 +111,7 @@ def version_page(cluster_version: str) -> bytes:
 
 
 def as_json(member: Member) -> dict[str, Any]:
-    """A member as the page shows it: its id as a number, without what is empty but the id and the peer URLs."""
+    """A member as JSON, with a numeric ID. Empty fields are omitted, except the ID and peer URLs."""
     shown: dict[str, Any] = {"id": member.ID, "peerURLs": list(member.peerURLs)}
     if member.isLearner:
         shown["isLearner"] = True

@@ -1,4 +1,4 @@
-"""Who speaks to whom: the metadata of every stream between members, and whether a member takes the stream."""
+"""The handshake metadata of peer streams (cluster ID, member IDs, version) and its validation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FROM: Final = "kvorum-from-member"
 TO: Final = "kvorum-to-member"
 VERSION: Final = "kvorum-api-version"
 URLS: Final = "kvorum-from-urls"
-"""The sender's peer URLs, with commas: whoever does not know the sender yet answers it there."""
+"""The sender's comma-separated peer URLs, so that a member that does not know it yet can respond."""
 
 URLS_MAX: Final = 16
 URL_MAX_BYTES: Final = 1024
@@ -27,7 +27,7 @@ _HEXADECIMAL: Final = re.compile("[0-9a-f]{1,16}")
 
 
 class StreamRefused(Exception):
-    """A stream of another member's is not taken: the gRPC status it ends with."""
+    """A peer stream is rejected with this gRPC status."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
@@ -37,14 +37,14 @@ class StreamRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class PeerIdentity:
-    """One member of a cluster."""
+    """The identity that a member presents to its peers."""
 
     cluster_id: int
     member_id: int
     version: str = API_VERSION
 
     def metadata(self, to: int) -> dict[str, str]:
-        """What a stream of this member's to the member `to` says."""
+        """The metadata of a stream to member `to`."""
         return {
             CLUSTER: f"{self.cluster_id:x}",
             FROM: f"{self.member_id:x}",
@@ -53,10 +53,10 @@ class PeerIdentity:
         }
 
     def sender(self, metadata: Metadata, removed: Collection[int]) -> int:
-        """The member that opens a stream with this metadata to this member; raises StreamRefused.
+        """Validates an incoming stream's metadata and returns the sender's ID. Raises StreamRefused.
 
-        The order is from what makes all else meaningless to what is the sender's alone: only a member of this cluster
-        that means this member can learn that it was removed.
+        Checks go from general to specific, so only a member of this cluster that addresses this member can learn of its
+        removal.
         """
         version = _text(metadata, VERSION)
         cluster, sender, to = _id(metadata, CLUSTER), _id(metadata, FROM), _id(metadata, TO)
@@ -76,13 +76,13 @@ class PeerIdentity:
 
 
 def urls_text(urls: Iterable[str]) -> str:
-    """A member's peer URLs as `URLS` has them: those, and as many, as whoever is told will take."""
+    """Formats peer URLs for `URLS`, limited to those that the receiver accepts."""
     told = [url for url in urls if url.isascii() and "," not in url and len(url) <= URL_MAX_BYTES]
     return ",".join(told[:URLS_MAX])
 
 
 def urls_of(metadata: Metadata) -> tuple[str, ...]:
-    """Where the sender of a stream with this metadata listens; empty if it does not say so. Raises StreamRefused."""
+    """The sender's peer URLs; empty if absent. Raises StreamRefused."""
     if URLS not in metadata:
         return ()
     try:
@@ -109,5 +109,5 @@ def _id(metadata: Metadata, name: str) -> int:
 
 
 def _shown(text: str) -> str:
-    """What a peer sent, fit for a message."""
+    """Sanitizes a peer's text for an error message."""
     return ascii(text[:40])

@@ -1,4 +1,4 @@
-"""The receiving side: the calls that other members make here."""
+"""The server side of the peer transport: accepts streams from other members and decodes their messages."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
 STRANGERS: Final = 16
-"""Members that this one does not know (yet) and that may have streams: those that were added while it was away. One of
-them may lead by now, and tells this one of itself only if it is answered. At it: RESOURCE_EXHAUSTED."""
+"""Limit on unknown members with open streams; further ones get RESOURCE_EXHAUSTED. A member added while this one was
+down may now be the leader, and can replicate its own addition only if it gets responses."""
 
 _PASSED_ON: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX))
-"""Messages that a follower passes on to the leader as they came: the sender is whoever asked first."""
+"""Messages that followers forward unchanged, so their sender is the original requester."""
 
 COUNTS_MAX: Final = 64
-"""Members whose bytes are counted apart. At it: those that this one does not know are forgotten."""
+"""Limit on per-peer counters. When it is reached, those of unknown members are dropped."""
 
 PEER_SERVER_LIMITS: Final = ServerLimits(
     message_bytes=MESSAGE_BYTES,
@@ -39,7 +39,7 @@ PEER_SERVER_LIMITS: Final = ServerLimits(
     stream_window_bytes=4 * MIB,  # 40 MiB/s at a round trip of 100 ms
     max_concurrent_streams=64,
     streams_hard_limit=64,
-    first_request_timeout_s=10.0,  # members connect in order to call
+    first_request_timeout_s=10.0,  # peers send a request right after connecting
     idle_timeout_s=60.0,
     keepalive_interval_s=10.0,  # members probe each second
     keepalive_timeout_s=5.0,
@@ -47,26 +47,26 @@ PEER_SERVER_LIMITS: Final = ServerLimits(
     resets_per_s=20,
     connections=1024,
 )
-"""The wire's limits on the peer listeners."""
+"""The gRPC server limits of peer listeners."""
 
 
 class Receivers(Protocol):
-    """What the receiving side needs of the transport."""
+    """The transport callbacks that the server side needs."""
 
     identity: PeerIdentity
     removed: Collection[int]
 
     def knows(self, member: int) -> bool:
-        """Whether it is a member of the cluster, as far as is known here."""
+        """Whether this is a known cluster member."""
 
     def on_stream(self, member: int) -> None:
         """A member has opened a stream."""
 
     def on_stranger(self, member: int, urls: tuple[str, ...]) -> None:
-        """So has one that is not known, and that listens there."""
+        """An unknown member with these peer URLs has opened a stream."""
 
     def on_gone(self, member: int) -> None:
-        """A member has no stream any more."""
+        """A member's last stream has closed."""
 
     def on_messages(self, sender: int, messages: list[Message]) -> None:
         """See TransportHandlers."""
@@ -75,11 +75,11 @@ class Receivers(Protocol):
         """See TransportHandlers."""
 
     def say(self, level: Level, member: int, text: str, **fields: object) -> None:
-        """See Surroundings."""
+        """See PeerContext."""
 
 
 class Counts:
-    """What was received from one member."""
+    """Receive counters for one peer."""
 
     __slots__ = ("bytes", "failures")
 
@@ -89,7 +89,7 @@ class Counts:
 
 
 class Incoming:
-    """The streams that other members have open here; a new one takes the place of the one before."""
+    """The open incoming peer streams. A new stream replaces its predecessor."""
 
     def __init__(self, receivers: Receivers) -> None:
         self.receivers = receivers
@@ -111,12 +111,12 @@ class Incoming:
         }
 
     def end_all(self) -> None:
-        """This member stops."""
+        """Closes all streams at shutdown."""
         for receiver in list(self._streams.values()):
             receiver.end(Code.UNAVAILABLE, "the member is shutting down")
 
     def expel(self, removed: Collection[int]) -> None:
-        """End the streams of members that were removed, and tell them."""
+        """Closes the streams of removed members with an error that reports their removal."""
         for sender, path in list(self._streams):
             if sender in removed:
                 self._streams[sender, path].end(Code.FAILED_PRECONDITION, REMOVED)
@@ -161,7 +161,7 @@ class Incoming:
 
 
 class Receiver:
-    """One stream of another member's."""
+    """The handler of one incoming peer stream."""
 
     __slots__ = ("_counts", "_incoming", "sender", "stream")
 
@@ -184,12 +184,12 @@ class Receiver:
         """Nothing waits for this."""
 
     def end(self, code: int, text: str) -> None:
-        """End the stream from here."""
+        """Closes the stream."""
         self._incoming.forget(self)
         self.stream.end(code, text)
 
     def _garbage(self, text: str) -> ProtocolViolation:
-        """The connection's end: whoever sends this is no member that this one understands."""
+        """The error that closes the connection after a malformed message."""
         self._counts.failures += 1
         receivers = self._incoming.receivers
         peer = self.stream.connection.peer
@@ -198,7 +198,7 @@ class Receiver:
 
 
 class MessagesReceiver(Receiver):
-    """Batches of the core's messages."""
+    """The handler of a stream of Raft message batches."""
 
     __slots__ = ()
 
@@ -220,7 +220,7 @@ class MessagesReceiver(Receiver):
 
 
 class ForwardReceiver(Receiver):
-    """Opaque payloads."""
+    """The handler of a stream of forwarded opaque payloads."""
 
     __slots__ = ()
 

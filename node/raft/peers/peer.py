@@ -1,9 +1,8 @@
-"""The sending side to one other member: a connection that is always being made, and what it carries.
+"""The client side of the peer transport: one automatically reconnecting connection to one member.
 
-Four calls share the connection. MESSAGES has what is small and must not wait (heartbeats, votes, acknowledgements),
-ENTRIES what is large and must stay in order (appends, forwarded proposals), FORWARD the opaque payloads; PROBE is a
-unary call each second. The wire serves streams in turns, so a heartbeat waits for a few frames of the others, whatever
-they have queued.
+Four calls share the connection. MESSAGES carries small, urgent messages (heartbeats, votes, acknowledgements), ENTRIES
+large, ordered ones (appends, forwarded proposals), and FORWARD opaque payloads; PROBE is a unary call each second.
+Streams are served round-robin, so a heartbeat waits for only a few frames however much is queued.
 """
 
 from __future__ import annotations
@@ -37,65 +36,65 @@ FORWARD: Final = "/kvorum.Peer/Forward"
 PROBE: Final = "/kvorum.Peer/Probe"
 
 CLOCK: Final = struct.Struct("<Q")
-"""The answer to a probe: Unix time in nanoseconds."""
+"""The response to a probe: Unix time in nanoseconds."""
 
 BATCH_BYTES: Final = MIB
-"""Messages with more entries than this in total leave as several batches, so that the first is read sooner."""
+"""Larger sends are split into several batches, so that the peer can start on the first sooner."""
 
 MESSAGES_QUEUE_BYTES: Final = 256 * KIB
-"""Small messages that wait: two thousand heartbeats. At it: they are dropped."""
+"""Queue limit for small messages, about two thousand heartbeats. Further ones are dropped."""
 
 FORWARD_QUEUE_BYTES: Final = 4 * MIB
-"""Forwarded payloads that wait; who sent them repeats them. At it: they are dropped."""
+"""Queue limit for forwarded payloads. Further ones are dropped, and their senders retry."""
 
 FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 1.0
-"""After a failed attempt at every URL: doubled each time, with jitter of a fifth. The first attempt after a loss is
-made at once; so is one when the other member opens a stream to us, for then it surely listens."""
+"""Reconnect backoff after all URLs have failed: doubles each time, with 20% jitter. There is no delay right after a
+disconnect, or when the peer opens a stream to us."""
 
 STEADY_S: Final = 1.0
-"""A connection that lasted less is one more failure."""
+"""A connection shorter than this counts as a failed attempt."""
 
 PROBE_TIMEOUT_S: Final = 3.0
-"""No answer to a probe for so long: the connection is given up. TCP itself would try for a quarter of an hour, with
-pauses that grow, and after a partition has healed the next attempt would be late."""
+"""The connection is closed if a probe takes this long. TCP would retry for 15 minutes with growing backoff, which
+delays recovery from a partition."""
 
 ATTEMPT_TIMEOUT_S: Final = 4.0
-"""From the attempt to the other member's word that it takes our streams; more than `CONNECT_TIMEOUT_S`."""
+"""Timeout from dialing until the peer accepts our streams; exceeds `CONNECT_TIMEOUT_S`."""
 
 _BULK_TYPES: Final = frozenset((MessageType.APP, MessageType.PROP))
 
 
 class PeerContext(Protocol):
-    """What a peer needs of the transport."""
+    """The transport services that a Peer needs."""
 
     identity: PeerIdentity
     loop: asyncio.AbstractEventLoop
 
     def metadata(self, member: int) -> dict[str, str]:
-        """What a stream of this member's to another says."""
+        """The handshake metadata of a stream to `member`."""
 
     def dial(self, url: str) -> Channel:
         """A channel to a peer URL; raises ValueError, OSError and ssl.SSLError."""
 
     def leave(self, channel: Channel) -> None:
-        """Close the channel, in its own time."""
+        """Closes the channel in the background."""
 
     def unreachable(self, member: int) -> None:
         """Messages to the member were dropped or may be lost."""
 
     def told_removed(self, member: int) -> None:
-        """The member says that this one is removed from the cluster."""
+        """The peer reports that this member was removed from the cluster."""
 
     def say(self, level: Level, member: int, text: str, **fields: object) -> None:
-        """A line for the log, at most one in a while for each member and text …"""
+        """Logs a message, rate-limited per member and text."""
 
     def changed(self, member: int) -> None:
-        """… unless the member's connection has come or gone since."""
+        """Resets the log rate limit after the member has connected or disconnected."""
 
 
 class PeerState(Enum):
-    """Where the connection stands."""
+    """The connection state."""
 
     WAITING = "waits before the next attempt"
     CONNECTING = "attempts"
@@ -104,7 +103,7 @@ class PeerState(Enum):
 
 
 class _Call:
-    """One streaming call's end of a peer."""
+    """The handler of one outgoing stream."""
 
     __slots__ = ("peer", "stream")
 
@@ -113,7 +112,7 @@ class _Call:
         self.stream: ClientStream | None = None
 
     def on_message(self, message: bytes) -> None:
-        """The other member takes the stream."""
+        """The peer has accepted the stream."""
         if self.peer is not None:
             self.peer.on_welcome(self, message)
 
@@ -126,7 +125,7 @@ class _Call:
 
 
 class Peer:
-    """The sending side to one other member."""
+    """The outgoing connection to one peer."""
 
     def __init__(self, member: int, urls: Sequence[str], around: PeerContext) -> None:
         self.member = member
@@ -142,7 +141,7 @@ class Peer:
         self._around = around
         self._position = 0
         self._tried = 0
-        """Attempts that failed since the last connection that lasted."""
+        """Failed attempts since the last stable connection."""
         self._timer: asyncio.TimerHandle | None = None
         self._channel: Channel | None = None
         self._calls: list[_Call] = []
@@ -150,7 +149,7 @@ class Peer:
         self._entries: ClientStream | None = None
         self._forwards: ClientStream | None = None
         self._unwelcome = 0
-        """Calls that the other member has not taken yet."""
+        """Streams that the peer has not accepted yet."""
         self._attempted_at = 0.0
         self._probed_at: float | None = None
 
@@ -179,13 +178,13 @@ class Peer:
         self._unwelcome = len(self._calls)
 
     def hint(self) -> None:
-        """The other member has just reached us: it is there."""
+        """The peer has just connected to us, so it is up."""
         if self.state is PeerState.WAITING and self._timer is not None:
             self._timer.cancel()
             self.connect()
 
     def set_urls(self, urls: Sequence[str]) -> None:
-        """Where the member listens; a connection to a URL that it has no more is left."""
+        """Updates the peer URLs, and disconnects from one that was removed."""
         urls = tuple(urls)
         if urls == self.urls:
             return
@@ -200,7 +199,7 @@ class Peer:
             self.connect()
 
     def close(self) -> None:
-        """No more messages, no more attempts."""
+        """Disconnects permanently."""
         self._part()
         self.state = PeerState.CLOSED
         if self._timer is not None:
@@ -208,7 +207,7 @@ class Peer:
             self._timer = None
 
     def on_welcome(self, call: _Call, message: bytes) -> None:
-        """The other member takes one of the calls; it says nothing else."""
+        """The peer has accepted a stream; this is the only message it sends."""
         self._unwelcome -= 1
         if message or self._unwelcome < 0:
             self.on_lost(Code.INTERNAL, "unexpected response from the peer")
@@ -221,7 +220,7 @@ class Peer:
             self._around.say(Level.INFO, self.member, "connected to a peer", url=url)
 
     def on_lost(self, code: int, text: str) -> None:
-        """A call ended, so all is over: try again, elsewhere if it was no good here."""
+        """A stream closed: drops the connection and reconnects, to another URL if this one failed."""
         around = self._around
         url = self.urls[self._position % len(self.urls)]
         since = self.connected_since
@@ -256,7 +255,7 @@ class Peer:
             around.told_removed(self.member)
 
     def _part(self) -> None:
-        """Leave the connection, whatever its state."""
+        """Drops the connection in any state."""
         for call in self._calls:
             call.peer = None
         self._calls = []
@@ -270,7 +269,7 @@ class Peer:
             self.losses += 1
             self._around.unreachable(self.member)
 
-    # what is sent
+    # sending
 
     def send(self, messages: Sequence[Message]) -> None:
         """Writes messages, all to this member."""
@@ -302,14 +301,14 @@ class Peer:
                 bulk_bytes = 0
             bulk.append(message)
             bulk_bytes += size
-        # The small ones first: they are to wait for nothing.
+        # Small messages first, for latency.
         if small:
             self._send_batch(stream, small, MESSAGES_QUEUE_BYTES)
         if bulk:
             self._send_entries(bulk)
 
     def forward(self, payload: bytes) -> None:
-        """An opaque payload. One that is dropped says nothing of the messages: it is not reported."""
+        """Sends an opaque payload. A drop is not reported, since it implies no loss of Raft messages."""
         stream = self._forwards
         if stream is None:
             self.failures += 1
@@ -347,11 +346,11 @@ class Peer:
         queued = stream.queued_bytes
         self._around.say(Level.WARN, self.member, "a peer is not reading its messages", queued_bytes=queued)
 
-    # what is measured
+    # probing
 
     def probe(self, on_clock: Callable[[Peer, float, float], None]) -> None:
-        """Called each second: measure the round trip; `on_clock` gets (this peer, how far the other member's clock is
-        ahead in seconds, round trip in seconds)."""
+        """Measures the round trip, once a second. `on_clock` gets the peer, its clock's lead and the RTT, in
+        seconds."""
         channel = self._channel
         if channel is None:
             return
@@ -372,7 +371,7 @@ class Peer:
             round_trip_s = time.monotonic() - self._probed_at
             self._probed_at = None
             if code or len(reply) != CLOCK.size:
-                return  # the streams of this connection will tell, if it is lost
+                return  # the streams report a lost connection
             self.round_trips.observe(round_trip_s)
             (theirs_ns,) = CLOCK.unpack(reply)
             on_clock(self, theirs_ns / 1e9 - time.time() + round_trip_s / 2, round_trip_s)

@@ -1,4 +1,4 @@
-"""Whether the certificate of another member, which its authority vouches for, is one of where the member is."""
+"""Peer SAN verification: checks that a CA-verified peer certificate matches the connection's source address."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ Resolve = Callable[[str], Awaitable[Sequence[str]]]
 
 
 async def address_refusal(certificate: Certificate, address: str, resolve: Resolve, names_of: Resolve) -> str | None:
-    """Why a certificate is not one of the host at `address`; None: it is, or it names no host at all.
+    """Why a certificate does not match `address`; None if it matches or names no host.
 
-    A name that begins with `*.` stands for the names that DNS has for the address. The reference has the same rule
-    (--peer-skip-client-san-verification turns it off).
+    As in etcd, a wildcard name is matched against the address's reverse DNS. --peer-skip-client-san-verification
+    disables the check.
     """
     hosts, addresses = alternative_names(certificate, "DNS"), alternative_names(certificate, "IP Address")
     if not hosts and not addresses:
@@ -41,16 +41,16 @@ async def address_refusal(certificate: Certificate, address: str, resolve: Resol
 
 
 async def addresses_of(host: str) -> Sequence[str]:
-    """What DNS has for a host name."""
+    """Forward DNS lookup."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # the latter: no host can be called so
+    except (OSError, UnicodeError):  # UnicodeError: an invalid host name
         return ()
     return [str(place[4][0]) for place in found]
 
 
 async def names_of(address: str) -> Sequence[str]:
-    """What DNS has for an address."""
+    """Reverse DNS lookup."""
     loop = asyncio.get_running_loop()
     try:
         name, aliases, _ = await loop.run_in_executor(None, socket.gethostbyaddr, address)

@@ -1,4 +1,4 @@
-"""Raft's transport over sockets: a connection to every other member, and a server for theirs.
+"""The Raft peer transport over gRPC: an outgoing connection to each peer, and a server for incoming ones.
 
 transport = PeerTransport(identity=…, listeners=…, tls=…, members=…, cluster_version=…, logger=…)
 await transport.start(handlers)      # inside the running loop
@@ -40,10 +40,10 @@ from kvorum.wire.tls.listener import RejectionLog, TlsListener
 PROBE_INTERVAL_S: Final = 1.0
 
 CLOCK_DRIFT_S: Final = 1.0
-"""How far apart the clocks of two members may be before it is said: leases and certificates live by them."""
+"""Clock drift above this is logged, since leases and certificates depend on clocks."""
 
 LOG_AGAIN_S: Final = 30.0
-"""The same line about the same member is not written again so soon."""
+"""Minimum interval between identical log messages about one member."""
 
 SAID_MAX: Final = 1000
 
@@ -53,7 +53,7 @@ SendSnapshot = Callable[[Message, str], None]
 
 
 class PeerTransport:
-    """See `kvorum.node.raft.transport.Transport`."""
+    """The network implementation of `kvorum.node.raft.transport.Transport`."""
 
     def __init__(
         self,
@@ -70,10 +70,9 @@ class PeerTransport:
         figures: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`listeners` are bound sockets, which are this object's from now on. `members`, `cluster_version`,
-        `store_format` and `ask_hash` are for the peer port's HTTP endpoints. `routes` are further streaming methods,
-        `send_snapshot` does what `Transport.send_snapshot` says, `figures` are published beside those of the
-        connections. Without `tls` no URL of a member can be https or unixs."""
+        """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `ask_hash` back
+        the peer HTTP endpoints. `routes` adds streaming methods, `send_snapshot` implements `Transport.send_snapshot`,
+        and `figures` adds metrics. https and unixs URLs require `tls`."""
         self.identity = identity
         self.loop = asyncio.get_running_loop()
         self.removed: Collection[int] = frozenset()
@@ -85,7 +84,7 @@ class PeerTransport:
         self._send_snapshot = send_snapshot
         self._further_figures = tuple(figures)
         self._peers: dict[int, Peer] = {}
-        self._guests: set[int] = set()  # of these: not known as members (yet), but they have streams open here
+        self._guests: set[int] = set()  # peers with open streams that are not known members yet
         self._members = members
         self._incoming = Incoming(self)
         self._pages = PeerRoutes(identity.cluster_id, members, cluster_version, ask_hash, store_format)
@@ -99,11 +98,11 @@ class PeerTransport:
         self._told_removed = False
         self._closed = False
 
-    # life
+    # lifecycle
 
     async def start(self, handlers: TransportHandlers) -> None:
-        """Take connections, and make them. Raises ListenFailed if another process was faster to listen there, and
-        OSError for TLS files that cannot be used."""
+        """Starts listening and dialing. Raises ListenFailed if another process took the port, and OSError for unusable
+        TLS files."""
         assert self._handlers is None
         self._handlers = handlers
         while self._listeners:
@@ -115,7 +114,7 @@ class PeerTransport:
         self._timer = self.loop.call_later(PROBE_INTERVAL_S, self._probe)
 
     async def close(self) -> None:
-        """End all connections: the other members learn of it at once."""
+        """Closes all connections, which peers notice immediately."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -152,7 +151,7 @@ class PeerTransport:
         self._incoming.expel(self.removed)
 
     def urls_of(self, member: int) -> Sequence[str]:
-        """Where a member is reached; nowhere if it is none."""
+        """A member's peer URLs; empty for a non-member."""
         peer = self._peers.get(member)
         return peer.urls if peer is not None else ()
 
@@ -191,7 +190,7 @@ class PeerTransport:
         return peer.connected_since if peer is not None else None
 
     def figures(self) -> MetricValues:
-        """What is published of the connections between members."""
+        """The peer connection metrics."""
         me = f"{self.identity.member_id:x}"
         peers = [(f"{member:x}", peer) for member, peer in self._peers.items()]
         counts = [(f"{member:x}", counts) for member, counts in self._incoming.counts.items()]
@@ -214,43 +213,43 @@ class PeerTransport:
             ],
         }
 
-    # for the peers
+    # PeerContext
 
     def metadata(self, member: int) -> dict[str, str]:
-        """See Surroundings."""
+        """See PeerContext."""
         identity = self.identity
         urls = [urls_text(one.peerURLs) for one in self._members() if one.ID == identity.member_id]
         return {**identity.metadata(member), **({URLS: urls[0]} if urls and urls[0] else {})}
 
     def dial(self, url: str) -> Channel:
-        """See Surroundings."""
+        """See PeerContext."""
         return peer_channel(url, self._tls, context=self._outgoing_tls)
 
     def leave(self, channel: Channel) -> None:
-        """See Surroundings."""
+        """See PeerContext."""
         self.aside(channel.close())
 
     def aside(self, work: Coroutine[None, None, None]) -> None:
-        """Run beside everything else; `close` waits for it."""
+        """Runs a background task that `close` waits for."""
         task = self.loop.create_task(work)
         self._aside.add(task)
         task.add_done_callback(self._aside.discard)
 
     def unreachable(self, member: int) -> None:
-        """See Surroundings."""
+        """See PeerContext."""
         if not self._unreachable:
             self.loop.call_soon(self._tell_unreachable)
         self._unreachable[member] = None
 
     def told_removed(self, member: int) -> None:
-        """See Surroundings."""
+        """See PeerContext."""
         self._logger.warn("a peer reports that this member was removed from the cluster", remote_peer_id=f"{member:x}")
         if not self._told_removed and self._handlers is not None:
             self._told_removed = True
             self.loop.call_soon(self._handlers.on_removed)
 
     def say(self, level: Level, member: int, text: str, **fields: object) -> None:
-        """See Surroundings; `member` 0: nobody in particular."""
+        """See PeerContext. `member` is 0 if the message concerns no specific member."""
         now = time.monotonic()
         key = (member, text)
         if now < self._said.get(key, now):
@@ -263,11 +262,11 @@ class PeerTransport:
         self._logger.log(level, text, **fields)
 
     def changed(self, member: int) -> None:
-        """See Surroundings."""
+        """See PeerContext."""
         for key in [key for key in self._said if key[0] == member]:
             del self._said[key]
 
-    # for the receiving side
+    # Receivers
 
     def knows(self, member: int) -> bool:
         """See Receivers."""
@@ -308,7 +307,7 @@ class PeerTransport:
         if self._handlers is not None and not self._closed:
             self._handlers.on_forward(sender, payload)
 
-    # within
+    # internals
 
     def _tell_unreachable(self) -> None:
         members, self._unreachable = self._unreachable, {}
@@ -329,7 +328,7 @@ class PeerTransport:
         sock = socket.socket(fileno=listener.fd)
         sock.setblocking(False)
         try:
-            sock.listen(BACKLOG)  # the loop would not say that it cannot
+            sock.listen(BACKLOG)  # the event loop would not report a failure
         except OSError as error:
             sock.close()
             raise listen_failed(f"tcp {listener.url.host}", error) from None
@@ -363,7 +362,7 @@ class PeerTransport:
 
 
 class PeerAccepted(AcceptedProtocol):
-    """A connection of another member's, or of anyone; where its certificate is from is looked at first."""
+    """An accepted connection on a peer listener. Its certificate's SANs are checked first."""
 
     def __init__(self, server: Server, peers: PeerTransport, tls: PeerTls | None) -> None:
         super().__init__(server)
@@ -378,7 +377,7 @@ class PeerAccepted(AcceptedProtocol):
         certificate = certificate_of(transport)
         peer = transport.get_extra_info("peername")
         if certificate and isinstance(peer, tuple):
-            # DNS may be asked, in a thread; nothing is read meanwhile, and the server's preface timeout counts.
+            # DNS lookups run in a thread. Reading pauses meanwhile, and the preface timeout keeps running.
             cast(asyncio.Transport, transport).pause_reading()
             self._peers.aside(self._check_address(certificate, unmapped(peer[0])))
 

@@ -1,1 +1,1 @@
-"""Snapshots between members: which checkpoint is sent, the stream it travels in, and where it waits to be installed."""
+"""Snapshot transfer from the leader to lagging followers: checkpoint selection, streaming and spooling."""

@@ -1,4 +1,4 @@
-"""What is counted of snapshots that other members send here, over the generation that such a snapshot begins."""
+"""Metrics of received snapshots, which raft preserves across the restart that installs a snapshot."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from kvorum.node.snapshot_files import FIGURES, Files
 from kvorum.telemetry.log import Logger
 
 SENDERS_MAX: Final = 64
-"""Members with counts of their own. At it: those of others are not counted."""
+"""Limit on senders with counters; further senders are not counted."""
 
 _SUCCESSES: Final = "etcd_network_snapshot_receive_success"
 
 
 class SenderCounts:
-    """Of one sender."""
+    """The counters of one sender."""
 
     __slots__ = ("duration_s", "failures", "successes")
 
@@ -28,9 +28,9 @@ class SenderCounts:
 
 
 class ReceivedCounts:
-    """Counts since the member's start, or since its processes were last started for another reason than a snapshot.
+    """Counters since the last start that was not caused by a snapshot.
 
-    A snapshot that was received ends the process that counted it, so what was counted is given on in a file.
+    Installing a snapshot restarts this process, so the counters are handed over in a file.
     """
 
     def __init__(self, snap_path: str, files: Files, logger: Logger) -> None:
@@ -46,12 +46,12 @@ class ReceivedCounts:
             if given is not None:
                 self._before = orjson.loads(given)
                 self.totals()
-        except (OSError, ValueError, KeyError, TypeError) as error:  # not readable, or cut by a loss of power
+        except (OSError, ValueError, KeyError, TypeError) as error:  # unreadable, or truncated by a power failure
             self._before = {}
             logger.warn("cannot load snapshot metrics", error=str(error))
 
     def of(self, sender: int) -> SenderCounts | None:
-        """A member's counts, if there is room for them."""
+        """A sender's counters; None above the limit."""
         counts = self._senders.get(sender)
         if counts is None and len(self.totals()[_SUCCESSES]) < SENDERS_MAX:
             counts = self._senders[sender] = SenderCounts()
@@ -72,7 +72,7 @@ class ReceivedCounts:
         return {name: add(self._before[name], figure) for name, figure in own.items()} if self._before else own
 
     def give_on(self) -> None:
-        """To the next generation, which begins with a snapshot."""
+        """Saves the counters for the next generation."""
         try:
             self._files.write(self._path, orjson.dumps(self.totals()))
         except OSError as error:

@@ -1,8 +1,8 @@
-"""Which checkpoint members that lag are sent: made when one is needed, shared, kept for a while, removed. Pure.
+"""The lifecycle of the leader's checkpoints for lagging followers: created on demand, shared, then expired. Pure.
 
-The core asks for a snapshot and takes no for an answer; so the first ask has apply make a checkpoint, and a later one
-gets it. While a checkpoint is held the log must keep the entries behind it (`floor`), or whoever starts from it would
-need the next one at once. Times are monotonic seconds.
+The core tolerates an unavailable snapshot, so its first request triggers a checkpoint and a later one gets it. While a
+checkpoint is held, the log must retain the entries after it (`floor`), or the follower would immediately need another.
+Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -16,11 +16,10 @@ from kvorum.node.raft.core import Snapshot
 from kvorum.pb.internal_pb2 import MembershipState
 
 KEEP_S: Final = 30.0
-"""A checkpoint that nobody is sent any more stays for so long: its receiver still has to install it and to ask for the
-entries behind it, and others may need one too."""
+"""Retention of an idle checkpoint: its receiver must still install it and catch up, and others may need it."""
 
 RETRY_S: Final = 5.0
-"""So long after a checkpoint the next is asked for, whether that one could not be made or was too old for a member."""
+"""Delay before requesting another checkpoint, after one failed or was too old for a follower."""
 
 
 @dataclass(slots=True)
@@ -36,18 +35,18 @@ class Outgoing:
 
     def __init__(self) -> None:
         self._held: list[_Held] = []  # the last is the newest
-        self._asked = 0  # number of the last ask
+        self._asked = 0  # number of the last request
         self._is_asked = False
         self._wanted = False
         self._not_before = 0.0
         self.failure = ""
-        """Why the last ask brought nothing; empty when it did."""
+        """The error of the last request; empty on success."""
 
     def snapshot(self, now: float, least_index: int) -> Snapshot | None:
-        """What `Storage.snapshot` gives: the newest, None while there is none.
+        """The newest checkpoint for `Storage.snapshot`, or None if none is at or after `least_index`.
 
-        One older than `least_index` does not count: the greater of the index of the last change of members applied (a
-        member refuses a snapshot whose configuration does not name it) and that of the entry before the log's first.
+        `least_index` is the later of the last applied membership change (a follower rejects a configuration without
+        itself) and the entry before the log's first.
         """
         if self._held:
             newest = self._held[-1]
@@ -59,7 +58,7 @@ class Outgoing:
         return None
 
     def ask(self) -> int | None:
-        """The number of a CHECKPOINT_ASK that is to be sent to apply now, if one is."""
+        """The number of a CHECKPOINT_ASK to send now, if one is due."""
         if not self._wanted:
             return None
         self._wanted = False
@@ -68,7 +67,7 @@ class Outgoing:
         return self._asked
 
     def on_checkpoint(self, payload: bytes, now: float) -> Snapshot | None:
-        """Apply's answer, the payload of a CHECKPOINT frame. None: it could make none, see `failure`."""
+        """Handles a CHECKPOINT payload. Returns None on error: see `failure`."""
         number, index, term, length = CHECKPOINT.unpack_from(payload)
         assert self._is_asked and number == self._asked, f"a checkpoint of number {number} was not asked for"
         self._is_asked = False
@@ -86,27 +85,27 @@ class Outgoing:
         return snapshot
 
     def begin(self, snapshot: Snapshot, member: int) -> str:
-        """The core sends this snapshot to a member: the path of its checkpoint, which stays until `end`."""
+        """Starts a transfer and returns the checkpoint's path, which is retained until `end`."""
         held = next(held for held in self._held if held.snapshot is snapshot)
-        for other in self._held:  # a member is sent one at a time
+        for other in self._held:  # one transfer per member at a time
             other.members.discard(member)
         held.members.add(member)
         return held.path
 
     def end(self, member: int, now: float) -> None:
-        """Nothing is sent to the member any more."""
+        """The transfer to this member is over."""
         for held in self._held:
             if member in held.members:
                 held.members.discard(member)
                 held.kept_until = now + KEEP_S
 
     def expire(self, now: float) -> list[str]:
-        """Called now and then: the paths of checkpoints that have served, to be removed."""
+        """Returns the paths of expired checkpoints to remove. Call it periodically."""
         gone = [held for held in self._held if not held.members and now >= held.kept_until]
         self._held = [held for held in self._held if held not in gone]
         return [held.path for held in gone]
 
     @property
     def floor(self) -> int | None:
-        """The log must keep all entries behind this index; None: there is no checkpoint."""
+        """The log must retain all entries after this index; None without a checkpoint."""
         return min((held.snapshot.index for held in self._held), default=None)

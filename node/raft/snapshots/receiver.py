@@ -1,7 +1,7 @@
-"""The receiving side of snapshots: one at a time, from a stream into files, until the log decides what becomes of it.
+"""Receives snapshots from the leader, one at a time, and spools them until Raft accepts or rejects them.
 
-Raft's loop reads the stream and checks it; one thread writes. Between them are at most `QUEUE_BYTES` and a chunk, and
-what the stream's window lets come while nothing is read.
+Raft's event loop reads and validates the stream, and one thread writes. At most `QUEUE_BYTES`, one chunk and the
+stream's flow control window are buffered.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ from kvorum.wire.limits import KIB
 from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen
 
 QUEUE_BYTES: Final = 1024 * KIB
-"""Chunks that wait for the disk. At it: nothing is read from the stream until half of them are written."""
+"""Limit on chunks waiting for the disk. Reading then pauses until half are written."""
 
 ABSENCE_S: Final = 60.0
-"""For so long a sender may be gone, or silent, and then go on where it was. After it: what came is dropped."""
+"""A disconnected or idle sender can resume within this time; afterwards the partial snapshot is dropped."""
 
 _NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 class LogPosition(NamedTuple):
-    """Where this member is: its term, and up to which index it knows that entries are committed."""
+    """This member's term and commit index."""
 
     term: int
     commit: int
 
 
 class SnapshotStream(Protocol):
-    """The open call, as far as it is used: `kvorum.wire.server_calls.ServerStream`."""
+    """The part of `kvorum.wire.server_calls.ServerStream` that the receiver uses."""
 
     def send(self, message: bytes) -> None: ...
 
@@ -62,17 +62,17 @@ class SnapshotStream(Protocol):
 
 
 class Done(Protocol):
-    """Told in the loop that work has ended, and with which error."""
+    """A completion callback, run in the event loop with the error, if any."""
 
     def __call__(self, error: BaseException | None) -> None: ...
 
 
 RunAside = Callable[[Callable[[], None], Done], None]
-"""Runs work in the one thread for it, in the order given, and then tells `done` in the loop."""
+"""Runs work in order on the disk thread, then calls `done` in the event loop."""
 
 
 class ReceiveState(Enum):
-    """What becomes of the snapshot that is here."""
+    """The state of the incoming snapshot."""
 
     ARRIVING = "receiving chunks"
     CLOSING = "received, not yet synced"
@@ -81,7 +81,7 @@ class ReceiveState(Enum):
 
 
 class _Reception:
-    """The one snapshot that is here."""
+    """The snapshot being received."""
 
     __slots__ = (
         "begun_at",
@@ -99,13 +99,13 @@ class _Reception:
 
     def __init__(self, sender: int, head: bytes, header: Header, spool: Spool, stream: _Stream, now: float) -> None:
         self.sender = sender
-        self.head = head  # the bytes of the header: the same ones come again when a stream broke
+        self.head = head  # the raw header, which a resumed stream repeats
         self.header = header
         self.spool = spool
         self.stream: _Stream | None = stream
         self.state = ReceiveState.ARRIVING
         self.place = header.skip_empty(FilePosition(0, 0))  # of the next chunk
-        self.ready = False  # the directory is there
+        self.ready = False  # the directory exists
         self.queued_bytes = 0
         self.begun_at = now
         self.heard_at = now
@@ -117,7 +117,7 @@ class _Reception:
 
 
 class SnapshotReceiver:
-    """Serves `/kvorum.Peer/Snapshot`. Everything but `run_in_thread`'s work happens in the loop."""
+    """The server of `/kvorum.Peer/Snapshot`. All but `run_in_thread`'s work runs in the event loop."""
 
     def __init__(
         self,
@@ -132,8 +132,8 @@ class SnapshotReceiver:
         logger: Logger,
         files: Files | None = None,
     ) -> None:
-        """`removed`: ids that were members and are no more. `on_received` gets the SNAP message of a snapshot that is
-        whole and on disk; `decide` or `refuse` must follow. `now` is monotonic seconds."""
+        """`removed`: the IDs of removed members. `on_received` gets the SNAP message of a complete, durable snapshot;
+        `decide` or `refuse` must follow. `now` is monotonic seconds."""
         self._identity = identity
         self._snap_path = snap_path
         self._removed = removed
@@ -148,11 +148,11 @@ class SnapshotReceiver:
 
     @property
     def routes(self) -> dict[str, StreamOpen]:
-        """For the server of the peer listeners."""
+        """The streaming routes for the peer server."""
         return {SNAPSHOT: self.open}
 
     def open(self, stream: SnapshotStream, head: Head) -> StreamHandler:
-        """Another member has a snapshot for this one."""
+        """Opens an incoming snapshot stream."""
         handler = _Stream(self, stream)
         try:
             handler.sender = self._identity.sender(head.metadata, self._removed())
@@ -161,7 +161,7 @@ class SnapshotReceiver:
         return handler
 
     def tick(self) -> None:
-        """Called every second or so: gives up what nobody goes on with, and what the core would refuse."""
+        """Drops an abandoned or obsolete snapshot. Call it about once a second."""
         current = self._current
         if current is None or current.state is not ReceiveState.ARRIVING:
             return
@@ -174,9 +174,9 @@ class SnapshotReceiver:
             self._fail(current, Code.DEADLINE_EXCEEDED, f"no data received for {ABSENCE_S:g} s")
 
     def decide(self, index: int) -> None:
-        """The record of the snapshot is synced in the log: the next generation will begin with it. Raises OSError.
+        """Marks the snapshot for installation once its WAL record is synced. Raises OSError.
 
-        A rename and a sync, here and now: after it nothing is left to be done but to ask for that generation.
+        Renames and syncs inline, so that only the restart remains to be requested.
         """
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
@@ -185,7 +185,7 @@ class SnapshotReceiver:
         self._counts.give_on()
 
     def refuse(self, index: int) -> None:
-        """The core does not want the snapshot."""
+        """The core rejected the snapshot."""
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
@@ -193,7 +193,7 @@ class SnapshotReceiver:
         self._run_in_thread(lambda: places.refuse(self._snap_path, index, self._files), self._removed_files)
 
     def figures(self) -> MetricValues:
-        """What is published of received snapshots."""
+        """The metrics of received snapshots."""
         current = self._current
         arriving = current is not None and current.state in (ReceiveState.ARRIVING, ReceiveState.CLOSING)
         sender = f"{current.sender:x}" if current is not None and arriving else ""
@@ -205,15 +205,15 @@ class SnapshotReceiver:
             "etcd_server_snapshot_apply_in_progress_total": int(current is not None and not arriving),
         }
 
-    # for the streams
+    # stream callbacks
 
     def refuse_stream(self, stream: _Stream, refused: StreamRefused) -> None:
-        """The stream is not taken."""
+        """Rejects the stream."""
         self._logger.warn("rejected a snapshot", remote_peer_id=f"{stream.sender:x}", error=refused.text)
         stream.end(refused.code, refused.text)
 
     def on_header(self, stream: _Stream, message: bytes) -> None:
-        """What the stream brings: a new snapshot, or the rest of the one that is here."""
+        """Starts a new snapshot or resumes the current one."""
         header = self._check(stream.sender, message)
         if header is None:
             stream.end(Code.OK, "")
@@ -246,7 +246,7 @@ class SnapshotReceiver:
         self._run_in_thread(spool.begin, begun)
 
     def on_chunk(self, stream: _Stream, message: bytes) -> None:
-        """The next data."""
+        """Handles the next chunk."""
         current = stream.reception
         assert current is not None
         try:
@@ -259,7 +259,7 @@ class SnapshotReceiver:
         if chunk is None:
             text = f"the data of file {current.place.file} at offset {current.place.offset} is corrupt"
             self._logger.warn("received a corrupt snapshot chunk", error=text, remote_peer_id=f"{current.sender:x}")
-            self._part(current, Code.DATA_LOSS, text)  # what came before is good
+            self._part(current, Code.DATA_LOSS, text)  # earlier chunks remain valid
             return
         size = len(chunk.data)
         number, offset = chunk.place
@@ -282,7 +282,7 @@ class SnapshotReceiver:
             self._close(current)
 
     def on_half_close(self, stream: _Stream) -> None:
-        """The sender has nothing more to say."""
+        """The sender has finished sending."""
         current = stream.reception
         if current is None:
             stream.end(Code.INVALID_ARGUMENT, "missing snapshot header")
@@ -290,7 +290,7 @@ class SnapshotReceiver:
             self._fail(current, Code.INVALID_ARGUMENT, "the snapshot stream closed early")
 
     def on_lost(self, stream: _Stream, reason: CancelReason) -> None:
-        """The stream has broken; another may go on."""
+        """The stream failed; another may resume it."""
         current = stream.reception
         if current is not None and current.stream is stream:
             current.stream = None
@@ -302,10 +302,10 @@ class SnapshotReceiver:
                 error=reason.value,
             )
 
-    # within
+    # internals
 
     def _check(self, sender: int, message: bytes) -> Header | None:
-        """The header, if it is taken; None for a snapshot that is not needed. Raises StreamRefused."""
+        """Validates the header; returns None if the snapshot is not needed. Raises StreamRefused."""
         try:
             header = decode_header(message)
         except Malformed as error:
@@ -335,7 +335,7 @@ class SnapshotReceiver:
             stream.pause()
 
     def _make_way(self, current: _Reception, header: Header) -> None:
-        """For another snapshot. Raises StreamRefused when the one that is here is to stay."""
+        """Drops the current snapshot for a new one. Raises StreamRefused if it must be retained."""
         snap = header.message
         assert snap.snapshot is not None
         newer = (snap.term, snap.snapshot.index) > (current.header.message.term, current.index)
@@ -344,13 +344,13 @@ class SnapshotReceiver:
         self._fail(current, Code.ABORTED, "superseded by another snapshot")
 
     def _welcome(self, current: _Reception) -> None:
-        if current.place == current.header.end:  # of empty files only
+        if current.place == current.header.end:  # all files are empty
             self._close(current)
         elif current.stream is not None:
             current.stream.send(encode_place(current.place))
 
     def _close(self, current: _Reception) -> None:
-        """All data has come."""
+        """Finalizes the snapshot after its last chunk."""
         current.state = ReceiveState.CLOSING
 
         def finished(error: BaseException | None) -> None:
@@ -358,7 +358,7 @@ class SnapshotReceiver:
                 self._fail_with(current, error)
                 return
             if current is not self._current:
-                return  # its sender went on after the end; its files are about to be removed
+                return  # the sender sent excess data; the files are about to be removed
             current.state = ReceiveState.WAITING
             took_s = self._now() - current.begun_at
             self._counts.save_s.observe(took_s)
@@ -389,7 +389,7 @@ class SnapshotReceiver:
             raise error
 
     def _fail(self, current: _Reception, code: Code, text: str) -> None:
-        """Give the snapshot up, with its files."""
+        """Aborts the snapshot and removes its files."""
         if current is not self._current:
             return
         self._current = None
@@ -412,7 +412,7 @@ class SnapshotReceiver:
             raise error
 
     def _part(self, current: _Reception, code: Code, text: str) -> None:
-        """End the stream, if there is one; the snapshot stays."""
+        """Closes the stream, if any, but retains the snapshot."""
         stream, current.stream = current.stream, None
         if stream is not None:
             stream.end(code, text)
@@ -423,7 +423,7 @@ def _stale(term: int, current: int) -> str:
 
 
 class _Stream:
-    """One call: the wire's handler."""
+    """The handler of one snapshot stream."""
 
     __slots__ = ("_paused", "_receiver", "_stream", "reception", "sender")
 

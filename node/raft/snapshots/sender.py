@@ -1,7 +1,7 @@
-"""The process that sends one snapshot to one member: it reads the checkpoint's files, and streams them.
+"""The subprocess of raft that streams one checkpoint to one follower.
 
-When the stream breaks it begins another, at the place that the receiver names. It ends with 0 when the receiver has
-all of it on disk, and else with 1, after the log line that says why.
+After a stream failure it resumes at the position that the receiver reports. It exits with 0 once the snapshot is
+durable at the receiver; otherwise it logs the error and exits with 1.
 """
 
 from __future__ import annotations
@@ -43,21 +43,21 @@ from kvorum.wire.limits import KIB, MIB, ClientLimits
 NICENESS: Final = 10
 
 GIVE_UP_S: Final = 30.0
-"""Without a byte more at the receiver for so long, whatever is tried, it is of no use to go on. The time in which it
-took data does not count: only the next attempt tells how much of that has arrived."""
+"""Give up after this long without progress. Time spent streaming is excluded, because only the next attempt reveals how
+much arrived."""
 
 STALL_S: Final = 60.0
-"""For so long the receiver may take nothing, or not say that it has everything on disk."""
+"""Timeout for the receiver to read more data or to confirm the snapshot."""
 
 FIRST_PAUSE_S: Final = 0.05
 LONGEST_PAUSE_S: Final = 1.0
-"""Between two attempts: doubled each time that brought nothing."""
+"""Retry backoff, doubled after each attempt without progress."""
 
 DAMAGES_MAX: Final = 5
-"""So many times the receiver may say that what it got is damaged."""
+"""Limit on checksum failures reported by the receiver."""
 
 READ_BYTES: Final = 4 * MIB
-"""Of a file at once, for its checksum."""
+"""Read size for computing file checksums."""
 
 SNAPSHOT_CLIENT_LIMITS: Final = ClientLimits(
     message_bytes=64 * KIB,
@@ -79,8 +79,8 @@ class SendFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SendJob:
-    """What to send, and where to. `message` is a batch (`codec`) of the one SNAP message; `metadata` is that of a
-    stream between the two members; `path` is the checkpoint's directory."""
+    """The sender's arguments. `message` is the encoded SNAP batch (`codec`), `metadata` the peer stream handshake, and
+    `path` the checkpoint directory."""
 
     parent_pid: int
     member: int
@@ -107,12 +107,12 @@ def describe(path: str) -> tuple[CheckpointFile, ...]:
 
 
 class SnapshotUpload:
-    """One snapshot on its way; `sent_bytes` counts data given to streams, also what had to be repeated."""
+    """A snapshot transfer in progress. `sent_bytes` includes retransmissions."""
 
     def __init__(
         self, path: str, message: bytes, dial: Sequence[Callable[[], Channel]], metadata: dict[str, str], logger: Logger
     ) -> None:
-        """`dial`: a channel to each URL of the receiver, made anew for each attempt."""
+        """`dial` creates a new channel per attempt for each of the receiver's URLs."""
         self._path = path
         self._dial = dial
         self._metadata = metadata
@@ -122,10 +122,10 @@ class SnapshotUpload:
         self._furthest = FilePosition(0, -1)
         self.size_bytes = sum(file.size_bytes for file in self._files)
         self.sent_bytes = 0
-        self._streamed_s = 0.0  # in the last attempt, up to the last data that was taken
+        self._streamed_s = 0.0  # in the last attempt, up to the last accepted write
 
     async def run(self) -> None:
-        """Returns when the receiver has all of it on disk. Raises SendFailed, OSError."""
+        """Returns once the snapshot is durable at the receiver. Raises SendFailed, OSError."""
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + GIVE_UP_S
         pause_s = FIRST_PAUSE_S
@@ -140,7 +140,7 @@ class SnapshotUpload:
                 code = error.code if isinstance(error, RpcError) else None
                 text = error.text if isinstance(error, RpcError) else str(error) or "the peer is not reading"
             if code == Code.OK:
-                return  # it needs no more
+                return  # the receiver needs no more data
             damages += code == Code.DATA_LOSS
             if code in FINAL or damages == DAMAGES_MAX:
                 raise SendFailed(text)
@@ -197,7 +197,7 @@ async def _in_time(step: Awaitable[T]) -> T:
 
 
 def main(order: SendJob) -> None:
-    """The process's whole life."""
+    """The subprocess's entry point."""
     tie_to_parent(order.parent_pid, "kvorum-snapshot")
     os.nice(NICENESS)
     logger = Logger.open(order.log)

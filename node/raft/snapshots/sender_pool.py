@@ -1,4 +1,4 @@
-"""The processes that send snapshots, one for each member that needs one, as raft's loop starts and watches them."""
+"""Starts and monitors raft's snapshot sender subprocesses, one per lagging follower."""
 
 from __future__ import annotations
 
@@ -18,21 +18,20 @@ from kvorum.runtime.spawn import ChildProcess
 from kvorum.telemetry.log import Logger, LogSettings
 
 PROCESSES_MAX: Final = 3
-"""Snapshots on their way at the same time; a process takes 35 MiB of memory, 20 of its own. At it: a further one counts
-as failed."""
+"""Limit on concurrent transfers; further ones fail. Each process uses 35 MiB, 20 of them private."""
 
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 30.0
-"""A failure is told so much later, doubled each time in a row: the core begins the next one as soon as it hears."""
+"""Failures are reported with exponential backoff, because the core retries immediately."""
 
 
 def pause_after(failures: int) -> float:
-    """Seconds until the last of so many failures in a row is told."""
+    """The reporting delay in seconds after this many consecutive failures."""
     return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 10), LONGEST_PAUSE_S)
 
 
 class _Member:
-    """What was sent to one member."""
+    """The transfer state of one member."""
 
     __slots__ = ("began_at", "duration_s", "failures", "failures_in_a_row", "process", "successes", "timer")
 
@@ -47,7 +46,7 @@ class _Member:
 
 
 class SenderPool:
-    """`send` is `Transport.send_snapshot`; inside the running loop."""
+    """The pool of sender processes. `send` implements `Transport.send_snapshot` and needs a running event loop."""
 
     def __init__(
         self,
@@ -68,10 +67,10 @@ class SenderPool:
         self._log = log
         self._logger = logger
         self._members: dict[int, _Member] = {}
-        self._watched: set[ChildProcess] = set()  # also those that were killed, and are not gone yet
+        self._watched: set[ChildProcess] = set()  # includes killed processes that have not exited yet
 
     def send(self, message: Message, path: str) -> None:
-        """Starts a process, in 3 ms; the one that sends to the same member is ended, and nothing is told of it."""
+        """Starts a sender (3 ms), silently killing any earlier one for the same member."""
         to = message.to
         self.stop(to)
         member = self._members.setdefault(to, _Member())
@@ -94,7 +93,7 @@ class SenderPool:
         process = ChildProcess(main, (order,), "kvorum-snapshot")
         try:
             process.start()
-        except OSError as error:  # no process or memory to be had just now
+        except OSError as error:  # temporarily out of processes or memory
             self._logger.warn("cannot send a snapshot", remote_peer_id=f"{to:x}", error=str(error))
             self._ended(to, False)
             return
@@ -103,7 +102,7 @@ class SenderPool:
         self._loop.add_reader(process.sentinel, self._on_exit, to, process)
 
     def stop(self, to: int) -> None:
-        """Nothing more is sent to the member, nor told of what was: it is none any more, or this one leads no more."""
+        """Silently cancels the transfer to a member, after its removal or a loss of leadership."""
         member = self._members.get(to)
         if member is None:
             return
@@ -111,22 +110,22 @@ class SenderPool:
             member.timer.cancel()
             member.timer = None
         if member.process is not None:
-            member.process.kill()  # its end is not awaited here: it may be reading from a disk that hangs
+            member.process.kill()  # do not wait: it may be blocked on a hung disk
             member.process = None
 
     def stop_all(self) -> None:
-        """The same for all members."""
+        """Cancels all transfers."""
         for to in self._members:
             self.stop(to)
 
     def close(self) -> None:
-        """Ends all, and waits for it."""
+        """Kills all senders and waits for them."""
         self.stop_all()
         for process in list(self._watched):
             self._join(process)
 
     def figures(self) -> MetricValues:
-        """What is published of snapshots sent."""
+        """The metrics of sent snapshots."""
         members = [(f"{to:x}", member) for to, member in self._members.items()]
         return {
             "etcd_network_snapshot_send_inflights_total": [
@@ -150,7 +149,7 @@ class SenderPool:
         self._ended(to, status == 0)
 
     def _join(self, process: ChildProcess) -> int | None:
-        """The end of a process that has ended, or was killed."""
+        """Reaps a process that has exited or was killed."""
         self._watched.discard(process)
         self._loop.remove_reader(process.sentinel)
         process.join()

@@ -1,4 +1,4 @@
-"""The files of a snapshot as they arrive: written, checked and synced. Everything here blocks: it is for a thread."""
+"""Writes, verifies and syncs the files of an incoming snapshot. All methods block, so raft calls them in a thread."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from kvorum.node.raft.snapshots.transfer import Chunk, Header, checksum
 from kvorum.node.snapshot_files import RECEIVED, RECEIVING, Files, accept, indexes, place, refuse
 
 RESERVE_BYTES: Final = 128 << 20
-"""What must be left on the disk beside the snapshot: for the log, which cannot wait."""
+"""Disk space to leave free for the WAL."""
 
 
 class DiskFull(Exception):
-    """The disk has no room for the snapshot."""
+    """There is not enough disk space for the snapshot."""
 
 
 class Damaged(Exception):
-    """A file is not what the sender had."""
+    """A received file differs from the sender's."""
 
 
 class Spool:
@@ -42,7 +42,7 @@ class Spool:
         self.directory = place(snap_path, self._index, RECEIVING)
 
     def begin(self) -> None:
-        """Makes the directory. Raises NoRoom, with nothing done; OSError."""
+        """Creates the directory. Raises DiskFull, with nothing changed, and OSError."""
         size_bytes = self._header.size_bytes
         free_bytes = shutil.disk_usage(self._snap_path).free
         if free_bytes < size_bytes + RESERVE_BYTES:
@@ -51,9 +51,9 @@ class Spool:
         Path(self.directory).mkdir(0o700)
 
     def write(self, chunk: Chunk) -> None:
-        """The next chunk. Raises Damaged when it completes a file that is not what it should be; OSError.
+        """Writes the next chunk. Raises Damaged if a completed file fails its checksum, and OSError.
 
-        After an error nothing is written any more: chunks that were on their way raise Damaged.
+        After an error, queued chunks are not written and raise Damaged.
         """
         if self._failed:
             raise Damaged("an earlier chunk could not be written")
@@ -71,7 +71,7 @@ class Spool:
         self._failed = False
 
     def finish(self) -> None:
-        """All chunks are written: the snapshot is whole, on disk, and called so. Raises Damaged and OSError."""
+        """Syncs the complete snapshot and renames it. Raises Damaged and OSError."""
         if not self._failed:
             self._open(len(self._header.files))
         if self._completed != len(self._header.files):
@@ -79,20 +79,20 @@ class Spool:
         accept(self._snap_path, self._index, self._files)
 
     def drop(self) -> None:
-        """The snapshot is given up. Raises OSError."""
+        """Discards the snapshot. Raises OSError."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
         self._clear()
 
     def _clear(self) -> None:
-        """Removes what is left of this snapshot, or of another one of its index."""
+        """Removes the leftovers of any snapshot with this index."""
         if self._index in indexes(self._files.names(self._snap_path), RECEIVED):
             refuse(self._snap_path, self._index, self._files)
         self._files.remove(self.directory)
 
     def _open(self, number: int) -> None:
-        """Goes on to this file; the empty ones before it are made on the way."""
+        """Advances to this file, creating any empty files before it."""
         while self._number < number:
             self._number += 1
             self._crc = 0

@@ -1,4 +1,4 @@
-"""The thread in which raft's process does what may wait for the disk, when the loop must not."""
+"""The worker thread that keeps blocking snapshot I/O out of raft's event loop."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvorum.node.raft.snapshots.receiver import Done
 
 
 class OneThread:
-    """A `RunInThread`: work in the order given, one at a time; `done` is told in the loop."""
+    """A single worker thread that runs jobs in order and calls `done` in the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
         self._loop = loop
@@ -24,5 +24,5 @@ class OneThread:
         self._executor.submit(work).add_done_callback(ended)
 
     def close(self) -> None:
-        """Waits for what is under way; what has not begun is dropped, and nobody told. Inside the loop."""
+        """Waits for the running job and drops queued ones without callbacks. Call it in the event loop."""
         self._executor.shutdown(cancel_futures=True)

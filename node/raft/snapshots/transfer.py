@@ -1,14 +1,13 @@
-"""The stream in which a snapshot travels: `/kvorum.Peer/Snapshot`, and the bytes of its messages (little-endian).
+"""The wire format of snapshot transfers between peers (`/kvorum.Peer/Snapshot`), little-endian.
 
-Sender: a HEADER, which says all of what will come; then chunks, file by file and from front to back; then half-close.
+The sender writes a HEADER that lists all files, then the chunks of each file in order, then half-closes.
 
 | HEADER | 1 kind, 3 padding, 4 number of files, 4 length of the SNAP message, 4 padding; the SNAP message (`codec`); |
 | | per file: 8 size, 4 CRC-32C, 1 length of the name, the name |
 | CHUNK | 1 kind, 3 padding, 4 number of the file, 8 offset in it, 4 CRC-32C of the data, 4 padding; the data |
 
-Receiver: one PLACE as soon as it is ready, 1 kind, 3 padding, 4 number of a file, 8 offset in it: there the chunks are
-to begin, since what is before has arrived already, in a stream that broke. Then the status: OK says that all of it is
-on disk. A status of `FINAL` is the receiver's last word; with others it is worth trying again.
+The receiver responds with one PLACE (1 kind, 3 padding, 4 file number, 8 offset): the position to resume from after an
+interrupted stream. Status OK means that the snapshot is durable. A status in `FINAL` is permanent; others are retried.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ from kvorum.wire.limits import KIB
 SNAPSHOT: Final = "/kvorum.Peer/Snapshot"
 
 CHUNK_BYTES: Final = 256 * KIB
-"""Data of a chunk: about a millisecond of the receiver's loop, so that heartbeats pass between two."""
+"""Chunk size: about a millisecond of work for the receiver, so that heartbeats are not delayed."""
 
 CHUNK_MAX_BYTES: Final = 1024 * KIB
 FILES_MAX: Final = 10_000
-"""RocksDB's files have 32 MiB and more: that many are far beyond what a member can hold."""
+"""Far more than any store needs, since RocksDB's files are 32 MiB or larger."""
 
 HEADER_MAX_BYTES: Final = 1024 * KIB
 SIZE_MAX_BYTES: Final = 1 << 50
@@ -56,7 +55,7 @@ _NAME: Final = re.compile(
 
 
 class Malformed(Exception):
-    """The other member sent what is no message of this stream."""
+    """The peer sent a malformed message."""
 
 
 class CheckpointFile(NamedTuple):
@@ -68,7 +67,7 @@ class CheckpointFile(NamedTuple):
 
 
 class FilePosition(NamedTuple):
-    """Where in the snapshot: the number of a file, and an offset in it. Behind the last file: (their number, 0)."""
+    """A position in the snapshot: file number and offset. The end is (file count, 0)."""
 
     file: int
     offset: int
@@ -83,7 +82,7 @@ class Chunk(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """What a stream brings. `message` is a SNAP, `files` are not empty and have different names."""
+    """A stream's header: the SNAP message and a non-empty list of uniquely named files."""
 
     message: Message
     files: tuple[CheckpointFile, ...]
@@ -93,7 +92,7 @@ class Header:
         return sum(file.size_bytes for file in self.files)
 
     def skip_empty(self, place: FilePosition) -> FilePosition:
-        """The place at or behind this one where the next byte belongs."""
+        """The position of the next byte at or after `place`."""
         number, offset = place
         while number < len(self.files) and offset == self.files[number].size_bytes:
             number, offset = number + 1, 0
@@ -101,23 +100,23 @@ class Header:
 
     @property
     def end(self) -> FilePosition:
-        """Behind everything."""
+        """The position after the last file."""
         return FilePosition(len(self.files), 0)
 
 
 def is_name(name: str) -> bool:
-    """Whether a file of a database is called so. What a checkpoint's directory holds beside them is not sent."""
+    """Whether this is a database file name. Other files in a checkpoint are not sent."""
     return _NAME.fullmatch(name) is not None
 
 
 def checksum(data: bytes, before: int = 0) -> int:
-    """CRC-32C of what had the checksum `before`, and then `data`."""
+    """Extends the CRC-32C `before` with `data`."""
     crc: int = extend(before, data)
     return crc
 
 
 def encode_header(message: bytes, files: tuple[CheckpointFile, ...]) -> bytes:
-    """`message`: the bytes of a batch that is one SNAP."""
+    """`message` is an encoded batch of one SNAP."""
     parts = [_HEADER.pack(HEADER_KIND, len(files), len(message)), message]
     for name, size_bytes, crc in files:
         parts += (_FILE.pack(size_bytes, crc, len(name)), name.encode())
@@ -125,7 +124,7 @@ def encode_header(message: bytes, files: tuple[CheckpointFile, ...]) -> bytes:
 
 
 def decode_header(data: bytes) -> Header:
-    """Raises Malformed for what `encode_header` does not make of a checkpoint."""
+    """Decodes and validates a header. Raises Malformed."""
     if not _HEADER.size <= len(data) <= HEADER_MAX_BYTES or data[0] != HEADER_KIND:
         raise Malformed("the snapshot does not start with a header")
     _, count, message_bytes = _HEADER.unpack_from(data)
@@ -163,7 +162,7 @@ def encode_chunk(place: FilePosition, data: bytes) -> bytes:
 
 
 def decode_chunk(message: bytes, expected: FilePosition, header: Header) -> Chunk | None:
-    """The chunk that belongs at `expected`; None when its data is not what was sent. Raises Malformed for any other."""
+    """Decodes the chunk at `expected`; None on a checksum mismatch. Raises Malformed for any other message."""
     if len(message) <= _CHUNK.size or message[0] != CHUNK_KIND or len(message) > _CHUNK.size + CHUNK_MAX_BYTES:
         raise Malformed("malformed snapshot chunk")
     _, number, offset, crc = _CHUNK.unpack_from(message)
@@ -181,7 +180,7 @@ def encode_place(place: FilePosition) -> bytes:
 
 
 def decode_place(message: bytes, files: tuple[CheckpointFile, ...]) -> FilePosition:
-    """Where to begin. Raises Malformed for a place that is not in the snapshot."""
+    """Decodes the resume position. Raises Malformed if it is outside the snapshot."""
     if len(message) != _PLACE.size or message[0] != PLACE_KIND:
         raise Malformed("malformed snapshot position")
     _, number, offset = _PLACE.unpack(message)

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 class DiskActivity:
-    """Thread-safe: each thread changes only its own entry."""
+    """The registry of blocking calls in flight. Thread-safe: each thread changes only its own entry."""
 
     def __init__(self) -> None:
         self._calls: dict[int, tuple[float, str]] = {}

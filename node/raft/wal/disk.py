@@ -1,4 +1,4 @@
-"""The real disk under the log."""
+"""The WAL's File and Directory implementations on the real file system."""
 
 import ctypes
 import errno
@@ -15,16 +15,16 @@ _MAX_PARTS: Final = 1024  # IOV_MAX of Linux
 
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
-"""Begins to write pages, and waits for none (sync_file_range(2)); some C libraries lack it."""
+"""Starts writeback without waiting (sync_file_range(2)); some C libraries lack it."""
 if _sync_file_range is not None:
     _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
 def keep_names(directory: Path) -> None:
-    """Make sure that a directory, and what lies in it, can still be found after a loss of power.
+    """Makes a directory and its entries survive a power failure.
 
-    Syncs it and all those above it, up to where its file system is mounted: whoever made them may have died before it
-    could do that. Raises OSError.
+    Syncs it and its ancestors up to the mount point, since their creator may have crashed before doing so. Raises
+    OSError.
     """
     flags = os.O_DIRECTORY | os.O_CLOEXEC
     place = os.open(directory, os.O_PATH | flags)
@@ -34,13 +34,13 @@ def keep_names(directory: Path) -> None:
             try:
                 fd = os.open(".", os.O_RDONLY | flags, dir_fd=place)
             except PermissionError:
-                pass  # no work of this user's
+                pass  # not created by this user
             else:
                 try:
                     os.fsync(fd)
                 finally:
                     os.close(fd)
-            # By its own entry for what is above it: a path may lead here by links, also by those of /proc.
+            # Follow "..", because the path may contain symbolic links, including those of /proc.
             try:
                 above = os.open("..", os.O_PATH | flags, dir_fd=place)
             except PermissionError:
@@ -70,7 +70,7 @@ class DiskFile:
         data = self._call(os.pread, self._fd, length, offset)
         if len(data) == length or not data:
             return data
-        chunks = [data]  # the kernel may return less than asked (2 GiB at most) without the file being at its end
+        chunks = [data]  # the kernel can return a short read (2 GiB at most) before the end of the file
         got = len(data)
         while got < length and (data := self._call(os.pread, self._fd, length - got, offset + got)):
             chunks.append(data)
@@ -92,8 +92,8 @@ class DiskFile:
     def allocate(self, size: int) -> None:
         needed = size - self.size()
         if needed > 0:
-            # A file system takes what it has before it says that this is not enough: for that moment everyone else on
-            # the disk would find it full, and this member raise its alarm.
+            # A failing allocation first takes all free space. Other users of the disk would briefly find it full, and
+            # this member would raise NOSPACE.
             disk = self._call(os.fstatvfs, self._fd)
             if disk.f_blocks and disk.f_bavail * disk.f_frsize < needed:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -103,7 +103,7 @@ class DiskFile:
         self._call(os.ftruncate, self._fd, size)
 
     def begin_sync(self, offset: int, length: int) -> None:
-        if _sync_file_range is not None:  # what it says does not matter: `sync` meets the same error
+        if _sync_file_range is not None:  # errors are ignored, since `sync` reports them
             self._call(_sync_file_range, self._fd, offset, length, _SYNC_FILE_RANGE_WRITE)
 
     def sync(self) -> None:

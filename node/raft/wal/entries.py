@@ -1,4 +1,4 @@
-"""Which entries the log holds: where each lies, its term, and the latest ones themselves."""
+"""The WAL's in-memory index of entry offsets and terms, and its cache of recent entries."""
 
 from array import array
 from bisect import bisect_right
@@ -7,11 +7,11 @@ from typing import Final
 
 from kvorum.node.raft.core.messages import Entry
 
-_ENTRY_OVERHEAD_BYTES: Final = 240  # tuple, two numbers, the head of bytes, a place in the dict: sys.getsizeof
+_ENTRY_OVERHEAD_BYTES: Final = 240  # tuple, two ints, bytes header and dict slot, per sys.getsizeof
 
 
 class Span:
-    """The entries first, first + 1, … whose records lie in one segment, in order of their offsets."""
+    """A run of consecutive entries in one segment, with their offsets."""
 
     __slots__ = ("first", "offsets", "sequence")
 
@@ -22,14 +22,14 @@ class Span:
 
     @property
     def end(self) -> int:
-        """The index behind the last entry."""
+        """The index after the last entry."""
         return self.first + len(self.offsets)
 
 
 class EntryIndex:
-    """The entries (boundary index, last index], without a gap: 8 bytes each and some for every change of term.
+    """The index of the entries in (boundary index, last index]: 8 bytes each, plus a little per term change.
 
-    Nothing is held at or below the boundary but the term of the entry there, which a follower's log is compared with.
+    Of the boundary entry only the term is retained, for log matching.
     """
 
     __slots__ = ("_run_starts", "_run_terms", "_spans", "boundary_index", "boundary_term", "last_index", "last_term")
@@ -49,11 +49,11 @@ class EntryIndex:
         self._run_terms: list[int] = []
 
     def add(self, sequence: int, index: int, term: int, offset: int) -> None:
-        """An entry was written to a segment; it takes the place of all entries from `index` on."""
+        """Records a written entry, which replaces all entries from `index` on."""
         if index <= self.last_index:
             self._truncate(index)
             if index <= self.boundary_index:
-                # The segment that held what came before is gone: this entry serves only as the new boundary.
+                # The preceding segment was removed, so this entry only serves as the new boundary.
                 self.reset(index, term)
                 return
         assert index == self.last_index + 1, f"entry {index} after {self.last_index}"
@@ -113,14 +113,14 @@ class EntryIndex:
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def span_of(self, index: int) -> Span:
-        """The span that an entry held here lies in."""
+        """The span that contains an indexed entry."""
         assert self.boundary_index < index <= self.last_index
         spans = self._spans
         return spans[bisect_right(spans, index, key=lambda span: span.first) - 1]
 
 
 class EntryCache:
-    """The latest entries, bounded in bytes; what falls out is read from the segments."""
+    """A size-limited cache of the latest entries; evicted ones are read from the segments."""
 
     __slots__ = ("_entries", "_limit_bytes", "_size_bytes", "first_index", "next_index")
 
@@ -137,7 +137,7 @@ class EntryCache:
         return self._size_bytes
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Entries without a gap; they take the place of all from the first one's index on."""
+        """Adds contiguous entries, replacing all from the first one's index on."""
         cached = self._entries
         first = entries[0][1]
         if first != self.next_index:

@@ -1,4 +1,4 @@
-"""What can go wrong with the log."""
+"""Exceptions of the write-ahead log (WAL)."""
 
 import errno
 from typing import Final
@@ -7,11 +7,11 @@ NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class LogError(Exception):
-    """The log cannot be used."""
+    """The WAL is unusable."""
 
 
 class LogDamaged(LogError):
-    """What was acknowledged is lost or changed on disk: the member must not start (or go on) with this log."""
+    """Acknowledged data is lost or corrupt; the member must not run with this WAL."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         super().__init__(f"write-ahead log damaged: {file}, offset {offset}: {reason}")
@@ -21,16 +21,16 @@ class LogDamaged(LogError):
 
 
 class LogFailed(LogError):
-    """The disk refused a write or a sync. What is on disk is not known, so it is never retried: the member ends."""
+    """A write or fsync failed. The on-disk state is unknown, so the member exits instead of retrying."""
 
 
 class LogFull(LogError):
-    """No room for a segment. Nothing of the call was written; it may be repeated once there is room."""
+    """No disk space for a segment. Nothing was written, so the call can be retried."""
 
 
 class LogLocked(LogError):
-    """Another process has the directory."""
+    """Another process has locked the directory."""
 
 
 class Compacted(LogError):
-    """The entries asked for are no longer in the log."""
+    """The requested entries are no longer in the WAL."""

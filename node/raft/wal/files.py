@@ -1,6 +1,6 @@
-"""What the log needs of a disk, and no more: the real one is `disk.py`, a simulated one serves the tests.
+"""The WAL's file system interface, implemented by `disk.py` and by the tests' simulated disk.
 
-Every method may raise OSError. Nothing written is on disk before the file's `sync`, no name before the directory's.
+Every method may raise OSError. Data is durable only after the file's `sync`, and a name after the directory's.
 """
 
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class File(Protocol):
-    """One open file. Distinct calls may come from two threads at once."""
+    """An open file. Two threads may call different methods concurrently."""
 
     def size(self) -> int:
         """The length in bytes."""
@@ -17,26 +17,25 @@ class File(Protocol):
         """Up to `length` bytes from `offset`, fewer only at the file's end."""
 
     def write(self, offset: int, parts: Sequence[bytes]) -> None:
-        """Write all the parts, one behind the other, from `offset` on."""
+        """Writes all parts contiguously at `offset`."""
 
     def allocate(self, size: int) -> None:
         """Make the file at least `size` bytes long, its new part zero and its blocks reserved."""
 
     def truncate(self, size: int) -> None:
-        """Cut the file to `size` bytes, or lengthen it with zeros that reserve nothing."""
+        """Truncates the file to `size` bytes, or extends it sparsely."""
 
     def begin_sync(self, offset: int, length: int) -> None:
-        """The disk may begin with what was written there: `sync` is about to be called, and has less to wait for."""
+        """Starts writeback of this range, to shorten the upcoming `sync`."""
 
     def sync(self) -> None:
         """Return when the content and the length are on disk."""
 
     def forget(self) -> None:
-        """Read anew from the disk, from here on, all that was synced or failed to be. What follows a sync that failed
-        is safe only after this: see `log._keep`."""
+        """Drops cached pages that were synced or failed to sync. Required after a failed sync: see `log._keep`."""
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Closes the file."""
 
 
 class Directory(Protocol):
@@ -46,13 +45,13 @@ class Directory(Protocol):
         """The names of all files in it."""
 
     def create(self, name: str) -> File:
-        """A new empty file, for its owner alone (0600); one of that name is replaced."""
+        """Creates an empty file with mode 0600, replacing any existing one."""
 
     def open(self, name: str) -> File:
         """An existing file, for reading and writing."""
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name."""
+        """Renames a file."""
 
     def remove(self, name: str) -> None:
         """Remove a file; open ones stay readable."""
@@ -61,4 +60,4 @@ class Directory(Protocol):
         """Return when all names are on disk."""
 
     def close(self) -> None:
-        """Let go of the directory and its lock."""
+        """Closes the directory and releases its lock."""

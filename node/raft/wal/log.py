@@ -1,8 +1,8 @@
-"""The open write-ahead log: what a member must find again after it stopped at any moment.
+"""The write-ahead log (WAL): crash-safe storage of Raft entries, hard state and snapshot records.
 
-Threads. Everything belongs to the thread of raft's loop, except `sync`, `prepare_segment` and `remove_released`: each
-of these may run in a helper thread, one call of each at a time, while the loop's thread does anything else here but
-`close`. A `sync` covers all that was appended before it began; an `append` that runs meanwhile needs a later one.
+All methods run on raft's event loop, except that `sync`, `prepare_segment` and `remove_released` may run in helper
+threads, one call of each at a time, concurrently with anything but `close`. A `sync` covers only the appends that
+preceded its start.
 """
 
 import threading
@@ -33,11 +33,11 @@ from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encod
 
 CACHE_BYTES: Final = 64 << 20
 BLOCK_BYTES: Final = 4096
-"""What a file system writes at once; a cut within a block leaves zeros there that it may fail to write, too."""
+"""The file system's block size. Truncating within a block writes zeros, which can fail too."""
 
 
 class TornTail(NamedTuple):
-    """A write that power loss interrupted was found at the log's end and cut. It was never acknowledged."""
+    """A torn write that was truncated from the end of the WAL. It was never acknowledged."""
 
     file: str
     offset: int
@@ -50,28 +50,28 @@ class _Segment:
         self.name = name
         self.sequence = sequence
         self.first_index = first_index
-        self.head_end = head_end  # always on disk: the head is synced before the segment gets its name
+        self.head_end = head_end  # always durable: the header is synced before the segment is renamed
         self.capacity = capacity
         self.file = file
 
 
 def holds_log(directory: Directory) -> bool:
-    """Whether there is a log to open; else one must be created."""
+    """Whether the directory contains a WAL."""
     names = directory.names()
     return bool(segments_among(names) or find_newest(names))
 
 
 class WriteAheadLog:
-    """Entries, hard states and snapshots in order, readable back; made by `create` or `open`.
+    """An open WAL, obtained from `create` or `open`.
 
-    `metadata` is what `create` was given; `hard_state` and `snapshot` are the latest appended; `torn` is what `open`
-    had to cut, if anything; `ignored` are names in the directory that are no segments.
+    `metadata` comes from `create`. `hard_state` and `snapshot` are the latest appended. `torn` is the tail that `open`
+    truncated, if any. `ignored` lists the files that are not segments.
     """
 
     def __init__(
         self, directory: Directory, replay: Replay, segments: list[_Segment], end: int, segment_bytes: int, fsync: bool
     ) -> None:
-        """For `create` and `open`; `end`: the offset behind the last record of the last segment."""
+        """Use `create` or `open`. `end` is the offset after the last record of the last segment."""
         self._directory = directory
         self._segment_bytes = segment_bytes
         self._fsync = fsync
@@ -84,7 +84,7 @@ class WriteAheadLog:
         self._segments = segments
         self.torn: TornTail | None = None
         self.ignored: tuple[str, ...] = ()
-        # One tuple each, replaced as a whole, so that a helper thread reads both halves from the same moment.
+        # Tuples are replaced as a whole, so that helper threads read consistent pairs.
         self._tail = (segments[-1], end)
         self._synced = (segments[-1].sequence, end)
         self._snapshot_at = (-1, 0)
@@ -105,11 +105,10 @@ class WriteAheadLog:
         cache_bytes: int = CACHE_BYTES,
         fsync: bool = True,
     ) -> Self:
-        """A new log in a directory that holds none; it is on disk on return.
+        """Durably creates a WAL in a directory that has none.
 
-        `metadata`: bytes of the caller's that name the member; `snapshot`: where the log begins. `fsync` False
-        (`--unsafe-no-fsync`) syncs nothing ever: a crash of the machine may then lose or damage the log.
-        Raises LogFull; OSError when the directory cannot be written.
+        `metadata` identifies the member; the log starts after `snapshot`. Without `fsync` (`--unsafe-no-fsync`) nothing
+        is ever synced, and a machine crash can lose or corrupt the WAL. Raises LogFull and OSError.
         """
         if holds_log(directory):
             raise LogError("the directory already contains a WAL")
@@ -133,8 +132,8 @@ class WriteAheadLog:
         fsync: bool = True,
         before_write: Callable[[Replay], None] = lambda _replay: None,
     ) -> Self:
-        """The log as it was left, its torn tail cut; on disk on return. Raises LogDamaged, and OSError when a file
-        cannot be read or written. Only a file system that copies on write may have no room: that is LogFull.
+        """Opens a WAL, truncates any torn tail and makes the rest durable. Raises LogDamaged, OSError and, only on a
+        copy-on-write file system, LogFull.
 
         `before_write` runs after the replay; if it raises, nothing has changed on disk.
         """
@@ -170,7 +169,7 @@ class WriteAheadLog:
                 except OSError as error:
                     if error.errno not in NO_SPACE:
                         raise
-                    last.capacity = end  # the next append needs a new segment, and says so if there is no room
+                    last.capacity = end  # the next append needs a new segment and reports a full disk
             if fsync:
                 _keep(last.file, data, replay.synced_offset, end, last.capacity)
                 directory.sync()
@@ -209,12 +208,12 @@ class WriteAheadLog:
         return entries.last_term if index == entries.last_index else entries.term_of(index)
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None, *, begin_sync: bool = False) -> int:
-        """Write entries and then the hard state, in one system call; on disk only after `sync`. With `begin_sync` the
-        disk begins with it at once, since there is something else to do before that is called.
+        """Writes entries and then the hard state in one system call; durable only after `sync`. `begin_sync` starts
+        writeback immediately, for a caller with other work to do first.
 
-        The entries have no gap among them; the first one's index is at most last_index + 1, and all entries from there
-        on are replaced. Returns the bytes written. Raises LogFull, with nothing changed, and LogFailed.
-        15 us for one entry of 15 KiB with a hard state, 10 of them in the kernel.
+        The entries are contiguous, start at or before last_index + 1 and replace any suffix. Returns the bytes written.
+        Raises LogFull, with nothing changed, and LogFailed. One 15 KiB entry with a hard state takes 15 us, 10 in the
+        kernel.
         """
         if self._failure is not None:
             raise self._failure
@@ -248,11 +247,10 @@ class WriteAheadLog:
         return end - begin
 
     def append_snapshot(self, snapshot: SnapshotRecord) -> int:
-        """Write that the state up to a snapshot is kept elsewhere; on disk only after `sync`.
+        """Writes a snapshot record; durable only after `sync`.
 
-        Entries stay when the log holds the snapshot's last one; else it is newer than the log, or the log went another
-        way, and every entry is dropped: the next one is snapshot.index + 1. Returns the record's bytes. Raises LogFull
-        and LogFailed, as `append`.
+        Entries are retained if the log contains the snapshot's last entry. Otherwise the log is behind or has diverged,
+        and restarts at snapshot.index + 1. Returns the record's size. Raises as `append`.
         """
         if self._failure is not None:
             raise self._failure
@@ -274,9 +272,9 @@ class WriteAheadLog:
         return end - begin
 
     def sync(self) -> None:
-        """Return when all that was appended before is on disk (fdatasync).
+        """Makes all earlier appends durable (fdatasync).
 
-        Raises LogFailed when the disk cannot say so, and from then on at every call: what it kept is not known.
+        After a failure the on-disk state is unknown, so this and every later call raise LogFailed.
         """
         with self._sync_lock:
             if self._failure is not None:
@@ -286,10 +284,10 @@ class WriteAheadLog:
             self._synced = (segment.sequence, end)
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """Entries low, …, high - 1: the first at least, then as many as fit in max_bytes of records.
+        """The entries in [low, high): at least one, then as many as fit in max_bytes of records.
 
-        Both lie within [first_index, last_index + 1] and low < high. Raises Compacted when low < first_index;
-        LogDamaged when the disk gives back something else than was written; OSError.
+        Requires low < high <= last_index + 1. Raises Compacted if low < first_index, LogDamaged for corrupt data, and
+        OSError.
         """
         entries = self._entries
         if low <= entries.boundary_index:
@@ -316,11 +314,11 @@ class WriteAheadLog:
         return result
 
     def _read_span(self, low: int, high: int, max_bytes: int, *, first: bool) -> tuple[list[Entry], int]:
-        """Entries from `low` on that lie in one segment, in one read; (entries, what is left of max_bytes)."""
+        """Reads entries from `low` within one segment in one read. Returns them and the rest of max_bytes."""
         span = self._entries.span_of(low)
         segment = self._segments[span.sequence - self._segments[0].sequence]
         high = min(high, span.end)
-        # Between two entries there may be other records, also entries since replaced: an upper bound of the size.
+        # Offsets give an upper bound on the size: other records and replaced entries may be in between.
         count = 0
         begin = span.offsets[low - span.first]
         end = begin
@@ -366,10 +364,10 @@ class WriteAheadLog:
         return index
 
     def release(self, index: int, max_segments: int) -> list[str]:
-        """Entries up to `index` are no longer needed: let go of the oldest segments that hold no others.
+        """Releases the oldest segments that hold only entries up to `index`.
 
-        Keeps at least `max_segments` segments (`--max-wals`); 0 keeps all. The snapshot must cover `index`, and be
-        synced, else nothing happens yet. Returns the names; the files go with the next `remove_released`.
+        Retains at least `max_segments` (`--max-wals`; 0 retains all). Does nothing until a synced snapshot covers
+        `index`. Returns the names; `remove_released` deletes the files.
         """
         assert index <= self.snapshot.index
         names: list[str] = []
@@ -386,10 +384,9 @@ class WriteAheadLog:
         return names
 
     def remove_released(self) -> None:
-        """Delete the files of released segments, oldest first and each for good, so that no gap can come up.
+        """Durably deletes released segments, oldest first, so that a crash leaves no gap.
 
-        For a helper thread: deleting a segment and syncing the directory take milliseconds. Raises OSError; the rest
-        is tried again at the next call.
+        Takes milliseconds; call it from a helper thread. Raises OSError, and the next call retries the rest.
         """
         while self._released:
             segment = self._released[0]
@@ -397,23 +394,23 @@ class WriteAheadLog:
             if self._fsync:
                 self._directory.sync()
             del self._released[0]
-            with self._sync_lock:  # a sync may still be under way on the file that it found as the last one
+            with self._sync_lock:  # a sync may still be using this file
                 segment.file.close()
 
     def prepare_segment(self) -> None:
-        """Make the next segment's file, unless it is there, so that no append waits for it.
+        """Preallocates the next segment if needed, so that no append waits for it.
 
-        For a helper thread, at the start and after each cut (`segment_count` changes). Raises LogFull; the log goes on
-        while its last segment has room. Other OSErrors come as they are.
+        Call it from a helper thread at startup and whenever `segment_count` changes. Raises OSError, or LogFull, after
+        which the current segment remains usable.
         """
         with self._prepare_lock:
             if self._prepared is None:
                 self._prepared = _make_segment_file(self._directory, self._segment_bytes, self._fsync)
 
     def reserve(self, size_bytes: int) -> None:
-        """See that records of so many bytes can be appended, in a segment made now if need be. Raises LogFull, OSError.
+        """Ensures space for `size_bytes` of records, creating a segment if needed. Raises LogFull, OSError.
 
-        A file system that copies on write may still refuse the append.
+        The append can still fail on a copy-on-write file system.
         """
         segment, end = self._tail
         if end + size_bytes > segment.capacity:
@@ -425,7 +422,7 @@ class WriteAheadLog:
         return len(self._segments)
 
     def close(self) -> None:
-        """Let go of all files and of the directory, without a sync. No other call may be under way."""
+        """Closes all files without syncing. No other call may be in progress."""
         for segment in self._segments + self._released:
             segment.file.close()
         if self._prepared is not None:
@@ -448,8 +445,8 @@ class WriteAheadLog:
         try:
             segment.file.write(offset, parts)
         except OSError as error:
-            # Half a record may stand there, which would look like damage at the next start: take it away. No room in
-            # spite of fallocate is what a file system may say that copies on write.
+            # Remove any partial record, which would look like corruption at the next start. Copy-on-write file systems
+            # can run out of space despite fallocate.
             try:
                 _truncate(self._directory, segment, offset, self._fsync)
                 segment.file.truncate(segment.capacity)
@@ -471,7 +468,7 @@ class WriteAheadLog:
         raise self._failure from cause
 
     def _cut(self, needed_bytes: int) -> None:
-        """Go on in a new segment, with room for at least `needed_bytes` of records."""
+        """Switches to a new segment with space for at least `needed_bytes` of records."""
         segment, end = self._tail
         self._sync_file(segment.file, segment.name)
         self._synced = (segment.sequence, end)
@@ -507,12 +504,12 @@ def _truncate(directory: Directory, segment: _Segment, size_bytes: int, fsync: b
 
 
 def _keep(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:
-    """Make sure that `data[begin:end]`, as it was read from the file, is on disk, and zeros behind it.
+    """Makes `data[begin:end]`, as read from the file, durable and followed by zeros.
 
-    It may never have been synced, or a sync may have failed. Linux then counts the pages as written, though they can
-    only be read: no later sync writes them (Rebello et al., Can Applications Recover from fsync Failures?, 2020). Nor
-    is it enough to write to them again: ext4 would leave their blocks marked as never written, and they read as zeros
-    when the memory is needed for something else. So the pages must go first.
+    It may never have been synced, or a sync may have failed. Linux then marks the pages clean, so no later sync writes
+    them (Rebello et al., Can Applications Recover from fsync Failures?, 2020). Rewriting them is not enough: ext4 would
+    leave their extents unwritten, and they would read as zeros after eviction. So the cached pages must be dropped
+    first.
     """
     file.sync()
     file.forget()
@@ -545,9 +542,9 @@ def _make_segment_file(directory: Directory, size_bytes: int, fsync: bool) -> Fi
 def _install(
     directory: Directory, file: File, head: bytes, sequence: int, first_index: int, capacity: int, fsync: bool
 ) -> _Segment:
-    """Make the prepared file a segment, on disk under its name; closes it when that fails.
+    """Durably turns the prepared file into a segment; closes it on failure.
 
-    Raises LogFull, with nothing left behind; OSError.
+    Raises LogFull, with nothing left behind, and OSError.
     """
     name = segment_name(sequence, first_index)
     try:

@@ -1,4 +1,4 @@
-"""An empty file whose name records the newest segment and its size.
+"""Detects a truncated WAL through an empty marker file whose name records the newest segment and its size.
 
 A WAL that has lost its end looks like a valid, shorter WAL; only this file reveals the loss. It may lag behind or be
 absent (after a crash, on a full disk, under release 0.1.0), but it never promises more than is durable.

@@ -1,21 +1,21 @@
-"""The records of the write-ahead log: bytes out, bytes in, no file.
+"""The WAL record format: encoding and decoding, without I/O.
 
 A record, little-endian, always a multiple of 8 bytes long:
 
 | bytes | what |
 |---|---|
-| 1 | type, never zero: where a zero stands, the log ends |
-| 3 | zero, room for later |
+| 1 | type, never zero: a zero marks the end of the log |
+| 3 | zero, reserved |
 | 4 | length of the payload |
 | 4 | how many bytes before this record were not known to be on disk when it was written (see `tail.py`) |
 | 4 | head checksum: the chain, extended with the 12 bytes above |
 | n | payload |
-| 4 | checksum: the head checksum, extended with the payload; the chain goes on from here |
+| 4 | checksum: the head checksum, extended with the payload; the chain continues from here |
 | 1-8 | `PAD` bytes |
 
 The chain is one CRC-32C (RFC 3720, section 12.1) that rolls through the whole log, so a record that is lost, moved or
-replaced breaks every later one. A checksum of its own for the head means that a length is believed only when it is
-right. No record ends in a zero byte, so its last sector is never all zero once it was written.
+replaced breaks every later one. The separate header checksum ensures that a corrupt length is never trusted.
+No record ends in a zero byte, so its last sector is never all zero once written.
 """
 
 import struct
@@ -47,7 +47,7 @@ _PADS: Final = tuple(bytes([PAD]) * (8 - excess) for excess in range(8))
 
 
 class RecordType(IntEnum):
-    """What a record's payload is."""
+    """The type of a WAL record."""
 
     SEGMENT_HEAD = 1
     METADATA = 2
@@ -58,7 +58,8 @@ class RecordType(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotRecord:
-    """The state up to `index` is kept elsewhere; `conf_state` is the membership there, opaque to the log."""
+    """A record that the state up to `index` is stored elsewhere. `conf_state` is the encoded membership at that
+    index."""
 
     index: int
     term: int
@@ -69,7 +70,7 @@ class SegmentHead(NamedTuple):
     """The first record of every segment."""
 
     version: int
-    previous_crc: int  # the chain where the segment before ended
+    previous_crc: int  # the rolling CRC at the end of the previous segment
     sequence: int
     first_index: int  # the index that the next entry was expected to have
     previous_term: int  # the term of the entry before `first_index`, 0 for none
@@ -179,7 +180,7 @@ def decode_segment_head(payload: bytes) -> SegmentHead:
 
 
 def header_at(data: bytes, offset: int, chain: int) -> tuple[int, int, int] | None:
-    """(type, payload length, unsynced bytes) of the record whose header stands whole and right at `offset`."""
+    """(type, payload length, unsynced bytes) of the record at `offset`; None unless its header is valid."""
     if offset + HEADER_BYTES > len(data):
         return None
     record_type, length, unsynced_bytes, header_crc = _HEADER_READ.unpack_from(data, offset)
@@ -189,16 +190,15 @@ def header_at(data: bytes, offset: int, chain: int) -> tuple[int, int, int] | No
 
 
 def synced_before(data: bytes, offset: int) -> int:
-    """The offset before which everything was known to be on disk when the record at `offset`, a whole one, was
-    written."""
+    """The offset up to which the segment was durable when the valid record at `offset` was written."""
     unsynced_bytes: int = _HEADER_READ.unpack_from(data, offset)[2]
     return offset - unsynced_bytes
 
 
 def payload_at(data: bytes, offset: int) -> bytes | None:
-    """The payload of the record at `offset`, its header taken as right; None when its checksum or pad is wrong.
+    """The payload of the record at `offset`, trusting its header; None if the checksum or padding is wrong.
 
-    For reading one record back by its offset, where the chain before it is not known.
+    For random access, where the preceding chain value is unknown.
     """
     if offset + HEADER_BYTES > len(data):
         return None
@@ -213,10 +213,10 @@ def payload_at(data: bytes, offset: int) -> bytes | None:
 
 
 class RecordReader:
-    """Reads the whole records of one segment's bytes in order: iterate, then look at where it stopped and why.
+    """An iterator over the valid records of one segment.
 
-    `offset` and `chain` then stand behind the last whole record. Whether what follows is the clean end, a torn tail or
-    damage is for `tail.py` to say.
+    Afterwards `offset` and `chain` point past the last valid record. `tail.py` classifies the rest as a clean end, a
+    torn write or corruption.
     """
 
     __slots__ = ("chain", "data", "offset")

@@ -1,4 +1,4 @@
-"""What a log's bytes say: segments in, the log's state or damage out. No file is touched."""
+"""WAL replay: rebuilds the log's state from segment bytes and detects corruption, without I/O."""
 
 from typing import Final
 
@@ -25,7 +25,7 @@ NO_HARD_STATE: Final = HardState(0, 0, 0)
 
 
 def place_snapshot(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
-    """Make the log begin behind a snapshot whose last entry it does not hold; whether that dropped all entries."""
+    """Restarts the log after a snapshot whose last entry it lacks. Returns whether the entries were dropped."""
     if snapshot.index < entries.boundary_index or entries.term_of(snapshot.index) == snapshot.term:
         return False
     entries.reset(snapshot.index, snapshot.term)
@@ -33,7 +33,7 @@ def place_snapshot(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
 
 
 class Replay:
-    """The state after the segments given so far; give them in the order of their sequence."""
+    """The WAL state after the segments replayed so far, which must be given in order."""
 
     def __init__(self, cache_bytes: int, newest: Newest | None = None) -> None:
         self._newest = newest
@@ -45,16 +45,16 @@ class Replay:
         self.chain = 0
         self.torn = False
         self.synced_offset = 0
-        """Before it everything in the segment given last was on disk, as far as its records say."""
+        """The offset up to which the last segment was durable, according to its records."""
         self._sequence: int | None = None
         self._name = ""
         self._head_types: list[int] = []
 
     def segment(self, name: str, sequence: int, first_index: int, data: bytes, *, last: bool) -> tuple[int, int]:
-        """Take one segment's bytes; its name said `sequence` and `first_index`.
+        """Replays one segment; `sequence` and `first_index` come from its name.
 
-        Returns (offset behind its head, offset behind its last whole record). Sets `torn` when a torn tail follows
-        there, which only the last segment may have. Raises LogDamaged.
+        Returns the end offsets of its header and of its last valid record. Sets `torn` for a torn tail, which only the
+        last segment may have. Raises LogDamaged.
         """
         if self._sequence is not None and sequence != self._sequence + 1:
             raise LogDamaged(name, 0, f"preceding segment {self._sequence + 1} is missing")
@@ -89,7 +89,7 @@ class Replay:
         return head_end or reader.offset, reader.offset
 
     def finish(self) -> None:
-        """No segment follows. Raises LogDamaged when entries behind the snapshot are missing."""
+        """Completes the replay. Raises LogDamaged if entries after the snapshot are missing."""
         if self.snapshot.index < self.entries.boundary_index:
             reason = f"entries {self.snapshot.index + 1} to {self.entries.boundary_index} are missing"
             raise LogDamaged(self._name, 0, reason)

@@ -1,4 +1,4 @@
-"""The names of the log's files and what stands at the head of each."""
+"""File names and header records of WAL segments."""
 
 import re
 from collections.abc import Iterable
@@ -22,12 +22,12 @@ _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal", re.ASCII)
 
 
 def segment_name(sequence: int, first_index: int) -> str:
-    """The name of a segment: its place in the sequence, and the index that its first entry was expected to have."""
+    """A segment's file name: its sequence number and the expected index of its first entry."""
     return f"{sequence:016x}-{first_index:016x}.wal"
 
 
 def parse_segment_name(name: str) -> tuple[int, int] | None:
-    """(sequence, first index), or None when the file is no segment."""
+    """(sequence, first index), or None if the file is not a segment."""
     match = _NAME.fullmatch(name)
     return (int(match[1], 16), int(match[2], 16)) if match else None
 
@@ -46,9 +46,9 @@ def encode_head(
     hard_state: HardState,
     snapshot: SnapshotRecord,
 ) -> tuple[bytes, int]:
-    """The records that begin a segment, and the chain after them.
+    """A segment's header records, and the chain after them.
 
-    They repeat all that the log must know beside entries, so every segment before may be removed.
+    They repeat all state except entries, so that earlier segments can be removed.
     """
     chain = 0  # a reader may begin at any segment; `previous_crc` ties this one to the one before
     parts: list[bytes] = []

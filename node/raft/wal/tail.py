@@ -1,12 +1,12 @@
-"""Where a segment's whole records stop: a clean end, a torn tail, or damage. Bytes in, a verdict out.
+"""Classifies the end of a WAL segment as clean, torn or corrupt, without I/O.
 
-A member that loses power in the middle of a write finds some sectors of it written and others still zero, as the
-segment was made. Such a tail was never acknowledged and is cut. Anything else means that the disk lost or changed what
-was acknowledged, and to go on would be to forget it. So the tail is torn only if
+A power failure during a write leaves some sectors written and others still zero. Such a tail was never acknowledged and
+is truncated. Anything else means that acknowledged data was lost or changed, which must not be ignored. So the tail is
+torn only if
 
-1. the file ends inside the record, or the part of the record that lies in some 512-byte sector is all zero, and
-2. no later record says that this place had been synced before it was written. (Writes between two syncs reach the disk
-   in any order, so whole records may well follow a torn one.)
+1. the file ends inside the record, or the record's part of some 512-byte sector is all zero, and
+2. no later record shows that this offset had been synced. (Writes between two syncs reach the disk in any order, so
+   valid records can follow a torn one.)
 """
 
 import re
@@ -20,12 +20,12 @@ SECTOR_BYTES: Final = 512
 _BLOCK_BYTES: Final = 1 << 20
 _ZEROS: Final = bytes(_BLOCK_BYTES)
 _CHECKSUM: Final = struct.Struct("<I")
-# What a record boundary looks like: a pad byte, then a type and three zeros. Looked at again in full where it matches.
+# A candidate record boundary: a pad byte, a type and three zeros. Each match is then fully validated.
 _BOUNDARY: Final = re.compile(rb"(?=%b[\x01-%b]\0\0\0)" % (re.escape(bytes([PAD])), bytes([max(RecordType)])))
 
 
 class TailEnd(Enum):
-    """What stands behind the last whole record of a segment."""
+    """The classification of the bytes after a segment's last valid record."""
 
     CLEAN = "zeros or nothing"
     TORN = "a write that power loss interrupted"
@@ -33,12 +33,12 @@ class TailEnd(Enum):
 
 
 def ending(data: bytes, offset: int, chain: int) -> TailEnd:
-    """The verdict on `data` from `offset` on, where no whole record stands; `chain` is that before `offset`."""
+    """Classifies `data` from `offset`, where no valid record starts. `chain` is the CRC up to there."""
     if _is_zero(data, offset, len(data)):
         return TailEnd.CLEAN
     header = header_at(data, offset, chain)
     if header is None:
-        # Of the record only its head is known to be here. A sector that was not written is zero up to its end.
+        # Only the header's extent is known. An unwritten sector is zero to its end.
         next_offset = offset
         torn = offset + HEADER_BYTES > len(data) or _has_zero_sector(
             data, offset, _sector_end(offset + HEADER_BYTES - 1)
@@ -73,11 +73,10 @@ def _is_zero(data: bytes, begin: int, end: int) -> bool:
 
 
 def _synced_since(data: bytes, offset: int, next_offset: int) -> bool:
-    """Whether a record at or behind `next_offset` was written when `offset` was already on disk.
+    """Whether a record at or after `next_offset` was written when `offset` was already durable.
 
-    The length of the record at `offset` may be lost, so later records are found by their form: behind the pad of the
-    one before, whose checksum is the chain that their own head checksum continues. Data that was made to look so can
-    only make the verdict stricter.
+    The length of the record at `offset` may be lost, so later records are found by pattern: each follows padding, and
+    its header checksum continues the preceding checksum. Payloads that mimic this can only make the result stricter.
     """
     for match in _BOUNDARY.finditer(data, max(offset, next_offset - 1)):
         begin = match.start() + 1
