@@ -1,1 +1,1 @@
-"""The gRPC proxy: many clients, few upstream streams."""
+"""The gRPC proxy, which multiplexes many clients onto a few upstream streams."""

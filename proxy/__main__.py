@@ -1,4 +1,4 @@
-"""`python -m proxy start …`: the proxy without the command `kvorum`."""
+"""Entry point for `python -m proxy`, equivalent to `kvorum grpc-proxy`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A line in the log for every call of a client (--experimental-enable-grpc-logging)."""
+"""Logs every client call to the proxy (--experimental-enable-grpc-logging)."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from kvorum.wire.server_connection import ServerConnection
 
 
 class CallLog:
-    """Writes when calls end; `now` gives seconds."""
+    """A logger of completed calls. `now` returns seconds."""
 
     def __init__(self, logger: Logger, now: Callable[[], float]) -> None:
         self._logger = logger
         self._now = now
 
     def unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
-        """The handlers by path, whose calls are logged now."""
+        """Wraps unary handlers with logging."""
         return {path: self._unary(path, handler) for path, handler in handlers.items()}
 
     def streams(self, openers: Mapping[str, StreamOpen]) -> dict[str, StreamOpen]:
-        """The same for streams."""
+        """Wraps stream handlers with logging."""
         return {path: self._stream(path, opener) for path, opener in openers.items()}
 
     def _unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:

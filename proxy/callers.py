@@ -1,4 +1,4 @@
-"""Who calls: what a request's metadata and connection say, looked at once for each connection."""
+"""Resolves a proxy request's credentials, tenant and namespace, with a cache per connection."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kvorum.wire.reply_budget import connection_of
 from kvorum.wire.server_connection import ServerConnection
 
 PASSED_ON: Final = ("token", "authorization", "hasleader", "client-api-version")
-"""Metadata that means something to a member."""
+"""Metadata keys that are forwarded to members."""
 
 _BLANKS: Final = " \t\v\f"
-"""Around a value they mean nothing (gRPC over HTTP/2, "ASCII-Value"), and may not be sent on."""
+"""Whitespace around a value is insignificant (gRPC over HTTP/2, "ASCII-Value") and must not be forwarded."""
 
 MOST_CALLERS: Final = 4096
 
@@ -31,7 +31,7 @@ NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to thi
 
 
 class Caller:
-    """One kind of caller: calls of equal callers may share what goes upstream."""
+    """A client identity. Calls with equal identities may share upstream calls."""
 
     __slots__ = ("hasleader", "metadata", "namespace", "tenant", "token")
 
@@ -47,12 +47,12 @@ class Caller:
 
     @property
     def prefix(self) -> bytes:
-        """Of the namespace; empty: none."""
+        """The namespace prefix; empty without a namespace."""
         return b"" if self.namespace is None else self.namespace.prefix
 
     @property
     def plain(self) -> bool:
-        """Whether the caller's calls need no look: `enter` would change nothing."""
+        """Whether calls can skip `enter`, because it would change nothing."""
         return self.namespace is None
 
     def budget_client(self, connection: ServerConnection) -> Hashable:
@@ -60,9 +60,9 @@ class Caller:
         return self.tenant or connection_of(connection) or connection
 
     def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
-        """A call of this caller's: (the request for the server, what its replies go through, or None).
+        """Admits a call. Returns the upstream request and an optional response filter.
 
-        Raises ApiError for one that may not be made, and Later when that is not known yet.
+        Raises ApiError if the call is denied, and AdmissionPending if the decision must wait.
         """
         if self.tenant is not None:
             return self.tenant.enter(path, message)
@@ -70,7 +70,7 @@ class Caller:
 
 
 class _Seen:
-    """What a connection's last caller was known by."""
+    """A connection's most recent caller, and the data that identified it."""
 
     __slots__ = ("authority", "caller", "generation", "metadata")
 
@@ -82,21 +82,21 @@ class _Seen:
 
 
 class Callers:
-    """Finds the caller of each request."""
+    """The resolver from requests to callers."""
 
     def __init__(self, prefix: bytes = b"", tenants: Tenants | None = None, tokens: Tokens | None = None) -> None:
-        """`prefix`: the namespace of every caller; empty: none. With `tenants` each caller has its tenant's, and
-        `tokens` knows whose its token is."""
+        """`prefix` is the namespace of all callers, if any. With `tenants`, each caller gets its tenant's namespace,
+        and `tokens` maps tokens to users."""
         assert (tenants is None) == (tokens is None)
         self._namespace = Namespace(prefix) if prefix else None
         self._tenants = tenants
         self._tokens = tokens
         self._callers: dict[tuple[Fields, str, str | None], Caller] = {}
         self.generation = 0
-        """Changes when the same request may have another caller than before."""
+        """Changes when cached resolutions become invalid."""
 
     def resolve(self, connection: ServerConnection, head: Head) -> Caller:
-        """Who makes this call. Raises ApiError when nobody may make it, or when it is not known yet who it is."""
+        """The caller. Raises ApiError if it is denied or not yet identified."""
         try:
             return self.resolve_or_wait(connection, head)
         except AdmissionPending as later:
@@ -104,10 +104,9 @@ class Callers:
             raise ApiError(NOT_CHECKED) from None
 
     def resolve_or_wait(self, connection: ServerConnection, head: Head) -> Caller:
-        """Who makes this call. Raises ApiError when nobody may make it, and Later when it is not known yet who it
-        is."""
+        """The caller. Raises ApiError if it is denied, and AdmissionPending if it is not yet identified."""
         seen = connection.context
-        # One header block means one decoded head, so identity is enough here, and spares a hash (0.1 against 0.9 us).
+        # Equal header blocks share one decoded head, so an identity check suffices (0.1 us; hashing takes 0.9 us).
         if (
             seen is not None
             and seen.metadata is head.metadata
@@ -117,12 +116,12 @@ class Callers:
             caller: Caller = seen.caller
             return caller
         caller = self._find(connection, head)
-        if caller.tenant is not None or self._tenants is None:  # else it is for calls that everybody may make
+        if caller.tenant is not None or self._tenants is None:  # otherwise it is valid only for public methods
             connection.context = _Seen(head.metadata, head.authority, self.generation, caller)
         return caller
 
     def forget(self) -> None:
-        """Who is who may have changed."""
+        """Invalidates all cached resolutions."""
         self.generation += 1
         self._callers.clear()
 
@@ -168,4 +167,4 @@ class Callers:
 
 
 def _leave(_status: Status | None) -> None:
-    """The call has ended before it was known whose it is."""
+    """No-op callback for a call that failed before its caller was identified."""

@@ -1,4 +1,4 @@
-"""Calls that are passed on as the bytes that came, and answered with the bytes that came back."""
+"""Forwards unary and server-streaming calls through the proxy as raw bytes."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
 ENDLESS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
-"""Calls that may last for ever."""
+"""Calls that may run indefinitely."""
 
 REPEATABLE_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
-"""Calls that change nothing."""
+"""Streaming calls that are safe to retry."""
 
 RETRY_PAUSE_S: Final = 0.02
-"""So that a member that refuses streams is not asked in a tight loop."""
+"""Avoids a tight retry loop when a member rejects streams."""
 
 
 def answer(connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes) -> None:
-    """Hand the upstream's answer to the caller."""
+    """Send the upstream response to the client."""
     if code:
         connection.fail(stream_id, code, text)
     else:
@@ -42,12 +42,12 @@ def answer(connection: ServerConnection, stream_id: int, code: int, text: str, m
 def answer_through(
     passage: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
 ) -> None:
-    """The same for a caller in a namespace."""
+    """Like `answer`, through a response filter."""
     answer(connection, stream_id, *passage.settle(code, text, message))
 
 
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
-    """Handlers of unary calls, passed on by `call`; nothing is looked at but what the caller's namespace asks for."""
+    """Unary handlers that forward through `call`. Messages are parsed only if the namespace requires it."""
     return {path: _passing(call, callers, path) for path in paths}
 
 
@@ -72,7 +72,7 @@ def _passing(call: Call, callers: Callers, path: str) -> UnaryHandler:
 
 
 def again(handler: UnaryHandler, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> Retry:
-    """Makes a unary call once more from its beginning, unless its caller has gone."""
+    """A callback that restarts a unary call unless its client has gone."""
 
     def retry(status: Status | None) -> None:
         if status is not None:
@@ -84,10 +84,10 @@ def again(handler: UnaryHandler, connection: ServerConnection, stream_id: int, h
 
 
 class Relays:
-    """Calls that are one request and a stream of replies, or that wait for long.
+    """The handlers for server-streaming and blocking calls.
 
-    Lock and Campaign have one reply, but wait until it is their turn; a caller that leaves must be seen, so that its
-    place in the queue is given up.
+    Lock and Campaign are unary but block. Their cancellation must reach the member, so that the client leaves the
+    queue.
     """
 
     def __init__(self, upstream: Transport, callers: Callers, budget: ReplyBudget | None = None) -> None:
@@ -98,11 +98,11 @@ class Relays:
         self.open: set[Relay] = set()
 
     def of(self, paths: Iterable[str]) -> dict[str, StreamOpen]:
-        """Their handlers."""
+        """Stream handlers for these paths."""
         return {path: self._opening(path) for path in paths}
 
     def stop(self, status: Status) -> None:
-        """End those that have no end of their own."""
+        """Close the calls that would otherwise run indefinitely."""
         for relay in list(self.open):
             if relay.path in ENDLESS:
                 relay.end(status)
@@ -117,7 +117,7 @@ class Relays:
 
 
 class Relay:
-    """The client's side: one request, and replies as fast as the client reads them."""
+    """The client side of a relayed call: one request, then responses at the client's pace."""
 
     def __init__(self, relays: Relays, stream: ServerStream, head: Head, path: str) -> None:
         self.stream = stream
@@ -207,7 +207,7 @@ class Relay:
             self._call.pause_reading()
 
     def on_reply_end(self, code: int, text: str) -> None:
-        """The upstream has ended the call."""
+        """The upstream call has finished."""
         call, self._call = self._call, None
         if call is None:
             return
@@ -221,12 +221,12 @@ class Relay:
             self.end(Status(code, text))
 
     def end(self, status: Status) -> None:
-        """End both sides."""
+        """Close both sides."""
         self.cancel()
         self.stream.end(*status)
 
     def cancel(self) -> None:
-        """End the upstream's side."""
+        """Cancel the upstream call."""
         self._cancelled = True
         self._relays.open.discard(self)
         if self._caller is not None and self._caller.tenant is not None:
@@ -259,7 +259,7 @@ class Relay:
 
 
 class _Replies:
-    """The upstream's side."""
+    """The upstream side of a relayed call."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
@@ -271,4 +271,4 @@ class _Replies:
         self._relay.on_reply_end(code, text)
 
     def on_writable(self) -> None:
-        """The one request has left."""
+        """The only request was already sent."""

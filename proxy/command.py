@@ -1,4 +1,4 @@
-"""The command line of `grpc-proxy`: flags to a `ProxyConfig`, and the proxy's run."""
+"""The `kvorum grpc-proxy` command: defines its flags, builds a `ProxyConfig` and starts the proxy."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
 DEFAULT_SEND_BYTES: Final = 2 << 20
 DEFAULT_RECV_BYTES: Final = 2**31 - 1
 DEFAULT_DIAL_TIMEOUT_S: Final = 20.0
-"""What the Go client takes for 0 and less; its server takes 0 streams for any number."""
+"""The Go client's defaults for values of 0 or less. Go's server treats 0 streams as unlimited."""
 
 FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated client endpoints of the members."),
@@ -79,7 +79,7 @@ def start(call: Invocation) -> int:
     try:
         config = read(flags)
         check(config)
-        from kvorum.proxy.supervisor import serve  # after the flags are known to be right: it loads the rest
+        from kvorum.proxy.supervisor import serve  # a slow import, so the flags are validated first
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
         if flags["enable-pprof"]:
@@ -173,7 +173,7 @@ def _listen_tls(flags: ParsedFlags) -> ListenTls | None:
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run `grpc-proxy` with these arguments, and end the process as it should end."""
+    """Run `grpc-proxy`, then exit with its code or signal."""
     status = run(ROOT, arguments, "kvorum grpc-proxy")
     if status < 0:
         die_by(-status)

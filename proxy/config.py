@@ -1,4 +1,4 @@
-"""What a proxy is told to do, and the checks of it that need nothing but the values (PX26)."""
+"""The proxy's configuration and its static validation (PX26)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvorum.urls import Url, parse_url, split_host_port
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpstreamTls:
-    """TLS towards the members: files, and whether their certificates are looked at."""
+    """TLS settings for connections to members."""
 
     cert_file: str
     key_file: str
@@ -20,19 +20,19 @@ class UpstreamTls:
 
     @property
     def wanted(self) -> bool:
-        """Whether endpoints without a scheme speak TLS."""
+        """Whether endpoints without a scheme use TLS."""
         return bool(self.cert_file or self.key_file or self.ca_file or self.skip_verify)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListenTls:
-    """TLS towards the clients; with `trusted_ca_file` each must show a certificate of that authority."""
+    """TLS settings for client connections. `trusted_ca_file` requires client certificates from that CA."""
 
     cert_file: str
     key_file: str
     trusted_ca_file: str
     crl_file: str
-    """Revoked certificates, which are not let in; "" is none."""
+    """The certificate revocation list, or ""."""
     ciphers: tuple[str, ...]
     """OpenSSL's names, TLS 1.2."""
     min_version: str
@@ -41,7 +41,7 @@ class ListenTls:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Keepalive:
-    """Pings: what is sent to members, and what clients may send and get."""
+    """Keepalive ping settings for member and client connections."""
 
     dial_time_s: float | None
     dial_timeout_s: float
@@ -67,7 +67,7 @@ class ProxyConfig:
     resolver_prefix: str
     resolver_ttl_s: int
     namespace: str
-    """With the bytes of the command line that are no UTF-8 as `os.fsencode` takes them; so are the other prefixes."""
+    """Encode this and the other prefixes with `os.fsencode`, which restores non-UTF-8 bytes."""
     namespaces_file: str
     data_dir: str
     upstream_tls: UpstreamTls
@@ -116,7 +116,7 @@ def check(config: ProxyConfig) -> None:
     if config.namespace and config.namespaces_file:
         raise StartFailed("--namespace and --namespaces-file cannot be used together")
     if config.namespaces_file and not config.advertise_client_url:
-        # MemberList would send tenants past the proxy.
+        # MemberList would let tenants bypass the proxy.
         raise StartFailed('invalid advertise-client-url "" with --namespaces-file')
     if config.leasing_prefix and config.namespaces_file:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
@@ -131,7 +131,7 @@ def _ends_in_port_0(address: str) -> bool:
 
 
 def read_endpoints(texts: tuple[str, ...]) -> tuple[Endpoint, ...]:
-    """Each endpoint once. Raises StartFailed."""
+    """Parse and deduplicate endpoints. Raises StartFailed."""
     try:
         return tuple(dict.fromkeys(parse_endpoint(text) for text in texts))
     except ValueError as error:

@@ -1,9 +1,9 @@
-"""Reads whose replies may be large: they share a reply budget, in which a tenant or else a connection is one client.
+"""Bounds the proxy's memory for large responses with a reply budget, shared per tenant or else per connection.
 
-A read is forwarded immediately. If its reply turns out large while the budget is exhausted, the proxy drops the reply
-and repeats the read in its client's turn. Such requests are remembered, and next time wait before they are sent.
-A tenant's Txn or DeleteRange that may return many keys always waits first: its reply arrives whole, and a write cannot
-be repeated.
+A read is forwarded immediately. If its response is large while the budget is exhausted, the proxy drops the response
+and retries the read in its client's turn. Such requests are remembered, and next time wait before they are sent. A
+tenant's Txn or DeleteRange that may return many keys always waits first: its response arrives whole, and a write cannot
+be retried.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MANY_KEYS: Final = 8
 
 
 class LargeReads:
-    """What the reads of one worker share. Also serves Txn and DeleteRange, which may return keys."""
+    """One worker's shared state for budgeted reads. Also serves Txn and DeleteRange, which may return keys."""
 
     def __init__(self, call: Call, callers: Callers, budget: ReplyBudget) -> None:
         self.call = call

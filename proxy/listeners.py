@@ -1,4 +1,4 @@
-"""The listening sockets of a proxy, bound before its workers start, so that a port in use ends the start."""
+"""Binds the proxy's listening sockets before the workers start, so that a port conflict fails start-up."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ BACKLOG: Final = 4096
 
 
 class BoundSocket:
-    """A bound socket by its descriptor, which a worker that is being spawned inherits.
+    """The descriptor of a bound socket, inherited by a spawned worker.
 
-    It stays open beside what listens on it, so that connections that come while a worker is started again wait; at a
-    stop it is closed, so that they are refused.
+    It stays open so that connections queue while a worker restarts, and is closed at shutdown so that they are refused.
     """
 
     __slots__ = ("fd",)
@@ -38,22 +37,21 @@ class BoundSocket:
         return sock
 
     def close(self) -> None:
-        """Give it up; it may have been before."""
+        """Close the descriptor. Idempotent."""
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
 
 
 def bind_clients(address: str, count: int) -> list[BoundSocket]:
-    """`count` sockets for --listen-addr that share its port (SO_REUSEPORT): the kernel gives each its part of the
-    connections. Raises StartFailed."""
+    """Bind `count` SO_REUSEPORT sockets, over which the kernel distributes connections. Raises StartFailed."""
     if address.startswith("unix:"):
         assert count == 1
         return [_bind_unix(address.removeprefix("unix:").removeprefix("//"))]
     parts = split_host_port(address)
     assert parts is not None, "checked with the flags"
     if count > 1:
-        # Another proxy's sockets would share the port as well: see first that nobody has it.
+        # Check that the port is free first: SO_REUSEPORT would also share it with another proxy.
         _bind_tcp(*parts, reuse_port=False).close()
     return [_bind_tcp(*parts, reuse_port=count > 1) for _ in range(count)]
 
@@ -74,7 +72,7 @@ def _bind_tcp(host: str, port: str, *, reuse_port: bool) -> BoundSocket:
         host = "127.0.0.1" if host == "localhost" else host or "::"
         sock = bind_tcp(host, int(port or "0"), reuse_port=reuse_port)
         try:
-            # Two that are bound and do not listen yet may share a port; the loop would not say that it cannot listen.
+            # A port conflict may surface only at listen(), and the event loop would not report it.
             sock.listen(BACKLOG)
         except OSError as error:
             sock.close()

@@ -1,7 +1,7 @@
-"""The proxy's own figures; `metrics_page` makes the page /proxy/metrics of them.
+"""Defines the proxy's metrics, which `http/exporter.py` renders at /proxy/metrics.
 
-Services hand theirs over as plain dicts, `name -> number`, or `name -> [[label values], number]` for a series with
-labels. Figures of one name from several workers add up.
+Services report plain dicts: `name -> number`, or `name -> [[label values], number]` for a labelled series. The values
+of all workers are summed.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from kvorum.wire.routes import Route
 MetricValues = dict[str, Any]
 
 Measure = Callable[[], MetricValues]
-"""What a service counts, now."""
+"""Returns a service's current metrics."""
 
 
 class Series(NamedTuple):
-    """One published series."""
+    """The type, help text and labels of a metric."""
 
     is_counter: bool
     help: str
@@ -75,14 +75,14 @@ SERIES: Final[dict[str, Series]] = {
         ("grpc_type", "grpc_service", "grpc_method"),
     ),
 }
-"""Names, types and help of all that is published. The first five are gauges or counters as dashboards know them."""
+"""All exported metrics. The first five keep etcd's types, which dashboards rely on."""
 
 BIDIRECTIONAL: Final = frozenset({WATCH, KEEP_ALIVE})
 SERVER_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 
 
 def add(one: Any, other: Any) -> Any:
-    """The sum of two figures of the same series."""
+    """The sum of two values of the same series."""
     if not isinstance(one, list):
         return one + other
     sums = {tuple(values): number for values, number in one}
@@ -92,7 +92,7 @@ def add(one: Any, other: Any) -> Any:
 
 
 def total(parts: Iterable[MetricValues]) -> MetricValues:
-    """The sums of all figures."""
+    """The sum of each series over all parts."""
     sums: MetricValues = {}
     for part in parts:
         for name, figure in part.items():
@@ -101,7 +101,7 @@ def total(parts: Iterable[MetricValues]) -> MetricValues:
 
 
 def grpc_metrics(routes: Mapping[str, Route]) -> MetricValues:
-    """What the wire counts for each method."""
+    """The transport's per-method counters."""
     started, handled, received, sent = [], [], [], []
     for path, route in routes.items():
         labels = [_kind(path), route.service, route.method]

@@ -1,4 +1,4 @@
-"""One worker: the shell that owns the loop and the sockets around the services."""
+"""A proxy worker process: runs the services on an event loop and owns the sockets."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ from kvorum.wire.tls import Reloadable
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 DRAIN_S: Final = 5.0
-"""How long running calls are awaited at a stop."""
+"""How long shutdown waits for calls in flight."""
 
 CONNECT_TIMEOUT_S: Final = 5.0
 BACKOFF_MAX_S: Final = 1.0
-"""The proxy stands near its members and speaks for many: it asks more often than one client would."""
+"""The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
 
 WAITING_CALLS: Final = 100_000
-"""Calls of all clients that wait while no member can be reached, each for `PATIENCE_S` at most."""
+"""Limit on calls that are queued, each until its timeout, while no member is reachable."""
 
 
 class Proxy:
-    """One worker: listeners and pages on one side, an upstream on the other, the services between them."""
+    """One worker's listeners, HTTP endpoints, services and upstream connection."""
 
     def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         config = self._config = worker.config
@@ -64,7 +64,6 @@ class Proxy:
         self._rendering = asyncio.Lock()
         self._listeners: list[asyncio.Server | TlsListener] = []
 
-        # The way up.
         self.upstream = Upstream(Endpoints(config.endpoints, random.choice), dialing(config, logger), logger)
         self._probes = HealthProber(self.upstream)
         self._sync: EndpointSync | None = None
@@ -85,12 +84,12 @@ class Proxy:
             streams=self.services.streams,
             limits=limits,
             http1=http,
-            # Only over TLS do browsers and curl speak HTTP/2 that is not gRPC (HT21).
+            # Browsers and curl use non-gRPC HTTP/2 only over TLS (HT21).
             http2=http if self._listen_tls is not None else None,
         )
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=pages, http2=pages)
 
-    # For the worker's run.
+    # Lifecycle.
 
     async def listen(self) -> None:
         """Serve the clients that connect."""
@@ -104,7 +103,7 @@ class Proxy:
             await self._open(self._metrics_server, worker.metrics, self._listen_tls if url.is_secure else None)
 
     def reload(self) -> None:
-        """SIGHUP: read again what may change."""
+        """Reload the configuration on SIGHUP."""
         self.services.reload()
 
     async def stop(self) -> None:
@@ -131,16 +130,16 @@ class Proxy:
         self.services.close()
 
     def figures(self) -> MetricValues:
-        """All that this worker counts."""
+        """This worker's metrics."""
         parts = [self._own_figures(), self.services.figures(), metrics.grpc_metrics(self.server.routes)]
         if self._gateway is not None:
             parts.append(metrics.grpc_metrics(self._gateway.routes))
         return metrics.total(parts)
 
-    # Within.
+    # Internals.
 
     def _console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
-        """The console, and the API as JSON, before the other pages."""
+        """Adds the console and the JSON API in front of the other HTTP endpoints."""
         services, now = self.services, self._loop.time
         self._gateway = JsonGateway(
             unary=unary_for_json(services.unary, now),
@@ -195,15 +194,15 @@ class Proxy:
 
 
 def _render(figures: MetricValues) -> bytes:
-    from kvorum.proxy.http.exporter import render  # with a large library
+    from kvorum.proxy.http.exporter import render  # imports a large library
 
     return render(figures)
 
 
 def server_limits(config: ProxyConfig) -> ServerLimits:
-    """The wire's limits towards clients."""
+    """Transport limits for client connections."""
     return ServerLimits(
-        turn_bytes=256 << 10,  # other tenants wait while a turn of a large reply is encrypted
+        turn_bytes=256 << 10,  # other tenants wait while this much of a large response is encrypted
         message_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time_s=config.keepalive.min_time_s,
@@ -213,7 +212,7 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
 
 
 def dialing(config: ProxyConfig, logger: Logger) -> DialOptions:
-    """How members are connected to."""
+    """Options for connections to members."""
     limits = ClientLimits(
         message_bytes=config.max_recv_bytes,
         keepalive_interval_s=config.keepalive.dial_time_s,
@@ -228,17 +227,17 @@ def dialing(config: ProxyConfig, logger: Logger) -> DialOptions:
 
 
 class Control(Protocol):
-    """What tells a worker to stop."""
+    """The source of a worker's stop and reload commands."""
 
     def attach(self, stop: Callable[[], None], reload: Callable[[], None]) -> None:
-        """The loop runs, the proxy does not serve yet."""
+        """Called once the loop runs, before the proxy serves."""
 
     def ready(self) -> None:
-        """The proxy serves."""
+        """Called once the proxy serves."""
 
 
 def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
-    """Run one worker until it is told to stop. Raises what no worker may go on after."""
+    """Run one worker until it is stopped. Fatal errors propagate."""
     malloc.keep_large_buffers()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(_run(worker, logger, control))

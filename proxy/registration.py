@@ -1,8 +1,8 @@
-"""The proxies of a cluster know each other: each registers under a prefix, and MemberList shows all of them.
+"""Registers the proxy under --resolver-prefix and serves MemberList with the registered proxies.
 
-Without `--resolver-prefix` a proxy shows itself alone; without `--advertise-client-url` what the cluster says (PX1). A
-registration is a key under a lease, which is renewed while the proxy runs, made again when it is lost, and revoked at
-the stop (PX25).
+Without `--resolver-prefix` a proxy lists only itself; without `--advertise-client-url` it forwards the call (PX1). A
+registration is a key with a lease that is renewed while the proxy runs, re-created if lost, and revoked at shutdown
+(PX25).
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ _ADD: Final = 0
 
 
 def registered_value(address: str, name: str) -> bytes:
-    """What a proxy writes under its key."""
+    """The value of a proxy's registration key."""
     metadata = orjson.dumps({"name": name}).decode()
     return orjson.dumps({"Op": _ADD, "Addr": address, "Metadata": metadata})
 
 
 def registered_member(value: bytes) -> Member | None:
-    """The proxy that a value tells of; None when it tells of none."""
+    """Parses a registration; None if it is invalid."""
     try:
         update = orjson.loads(value)
         if not isinstance(update, dict) or update.get("Op", _ADD) != _ADD:
@@ -74,7 +74,7 @@ def registered_member(value: bytes) -> Member | None:
 
 
 class MemberList:
-    """Answers MemberList with proxies: all that are registered, else this one alone."""
+    """The MemberList handler: returns the registered proxies, or only this one."""
 
     def __init__(self, callers: Callers, address: str, name: str, registry: Registry | None) -> None:
         self._callers = callers
@@ -104,11 +104,11 @@ class MemberList:
 
 
 class Registry:
-    """The proxies that are registered under a prefix; followed by a watch, and read anew when that is lost: they are
-    few, and the cluster may have been restored to an earlier state meanwhile."""
+    """A watched view of the registered proxies. It re-lists when the watch is lost: the list is small, and the cluster
+    may have been restored from a backup."""
 
     def __init__(self, upstream: BasicTransport, prefix: bytes, *, call_later: CallLater, logger: Logger) -> None:
-        """`prefix`: of the keys, with the namespace and the `/` behind it."""
+        """`prefix` includes the namespace and the trailing `/`."""
         self._upstream = upstream
         self._prefix = prefix
         self._call_later = call_later
@@ -117,15 +117,15 @@ class Registry:
         self._stream: Stream | None = None
         self._stopped = False
         self.on_deleted: Callable[[bytes], None] | None = None
-        """Told of each key that is gone."""
+        """Called with each deleted key."""
 
     @property
     def members(self) -> list[Member]:
-        """By key."""
+        """The proxies, sorted by key."""
         return [self._members[key] for key in sorted(self._members)]
 
     def start(self) -> None:
-        """Begin to follow."""
+        """Start listing and watching."""
         if self._stopped:
             return
         request = RangeRequest(key=self._prefix, range_end=end_of_prefix(self._prefix), limit=MOST_PROXIES)
@@ -136,7 +136,7 @@ class Registry:
         self.move()
 
     def move(self) -> None:
-        """Another endpoint is in use: the stream must not stay at one that may stand still."""
+        """Move the stream to the new active endpoint, since the old one may hang."""
         if self._stream is not None:
             self._stream.cancel()
 
@@ -193,7 +193,7 @@ class Registry:
 
 
 class OwnKey:
-    """This proxy's own key."""
+    """This proxy's registration key and its lease."""
 
     def __init__(
         self, upstream: BasicTransport, key: bytes, value: bytes, ttl_s: int, *, call_later: CallLater, logger: Logger
@@ -218,7 +218,7 @@ class OwnKey:
         self._upstream.call(LEASE_GRANT, LeaseGrantRequest(TTL=self._ttl_s).SerializeToString(), done, (), PATIENCE_S)
 
     def stop(self, done: Callable[[], None]) -> None:
-        """The registration ends; `done` is called when the cluster knows, or cannot be told soon."""
+        """Deregister. `done` is called on completion or after a short timeout."""
         self._stopped = True
         self.move()
         if not self._lease:
@@ -228,12 +228,12 @@ class OwnKey:
         self._upstream.call(LEASE_REVOKE, request, lambda _code, _text, _message: done(), (), REVOKE_TIMEOUT_S)
 
     def move(self) -> None:
-        """Another endpoint is in use: renewals go there."""
+        """Send renewals to the new active endpoint."""
         if self._stream is not None:
             self._stream.cancel()
 
     def on_deleted(self, key: bytes) -> None:
-        """Somebody deleted a key, perhaps ours."""
+        """Handle the deletion of a registration, which may be this proxy's."""
         if key == self._key and self._lease and not self._stopped:
             self._put()
 
@@ -300,7 +300,7 @@ class OwnKey:
 
 
 class _Handler:
-    """The replies of one stream."""
+    """The response handler of one stream."""
 
     def __init__(self, on_message: Callable[[bytes], None], on_end: Callable[[str], None]) -> None:
         self.on_message = on_message
@@ -310,4 +310,4 @@ class _Handler:
         self._on_end(text)
 
     def on_writable(self) -> None:
-        """What is sent is little."""
+        """The requests are too small to need flow control."""

@@ -1,7 +1,6 @@
-"""The services of the API, put together around one upstream.
+"""Assembles the proxy's gRPC services around one upstream connection.
 
-Calls go from a client's connection through its caller's namespace and limits, then the cache and the leased keys, to
-the upstream; and back.
+A call passes through its caller's namespace and limits, then the cache and key leasing, to the upstream.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ _BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams
 
 
 class Service(Protocol):
-    """Some methods of the API."""
+    """A set of gRPC method handlers."""
 
     def unary(self) -> dict[str, UnaryHandler]:
         """Handlers by path."""
@@ -59,7 +58,7 @@ class Service(Protocol):
 
 
 class PassThrough:
-    """What is passed on as it is."""
+    """The methods that the proxy only forwards."""
 
     def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
         self._upstream = upstream
@@ -75,7 +74,7 @@ class PassThrough:
 
 
 class Services:
-    """All methods of the API: `unary` and `streams`, by path."""
+    """All of the proxy's handlers: `unary` and `streams`, by gRPC path."""
 
     def __init__(self, worker: WorkerContext, upstream: Upstream, logger: Logger) -> None:
         config = worker.config
@@ -84,7 +83,7 @@ class Services:
         self._upstream = upstream
         self._logger = logger
 
-        # Who calls.
+        # Caller identification.
         tenants = tokens = None
         self._shares: SharedUsage | None = None
         if worker.namespaces is not None:
@@ -93,7 +92,7 @@ class Services:
             tenants, tokens = Tenants(loop.time, self._shares), Tokens(upstream)
         self.callers = Callers(os.fsencode(config.namespace), tenants, tokens)
 
-        # What stands before the upstream.
+        # Layers in front of the upstream.
         shared = None
         if worker.run_dir is not None and config.workers > 1:
             shared = open_shared(Path(worker.run_dir) / "seen", worker.index, config.workers)
@@ -110,7 +109,7 @@ class Services:
             )
         way = InvalidatingUpstream(self.leasing or upstream, learner)
 
-        # A later service takes the methods it has from those before it.
+        # A later service overrides the methods of earlier ones.
         budget = ReplyBudget(loop.call_later, loop.time)
         self.relays = Relays(way, self.callers, budget)
         owned = self.leasing.read if self.leasing is not None else None
@@ -135,11 +134,11 @@ class Services:
             lambda: self.keep_alives.stop(errors.STOPPED),
             lambda: self.watches.stop(errors.STOPPED),
         ]
-        """Streams have no end of their own: told at a stop, their clients begin again elsewhere."""
+        """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._at_reload: list[Callable[[], None]] = []
-        """Told of SIGHUP."""
+        """Called on SIGHUP."""
         self._measures: list[Measure] = [self.cache.figures, self.watches.figures]
-        """What is published beside the wire's figures; every name must be in `metrics.SERIES`."""
+        """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
         self._registry: Registry | None = None
         self._registration: OwnKey | None = None
@@ -183,7 +182,7 @@ class Services:
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)
 
     def start(self) -> None:
-        """Begin what goes on by itself: the proxy is about to serve."""
+        """Start background work, just before the proxy serves."""
         if self._registry is not None:
             self._registry.start()
         if self._registration is not None:
@@ -192,12 +191,12 @@ class Services:
             self.leasing.start()
 
     def reload(self) -> None:
-        """SIGHUP: read again what may change."""
+        """Reload the configuration on SIGHUP."""
         for reload in self._at_reload:
             reload()
 
     def stop(self, left: Callable[[], None]) -> None:
-        """End all streams; `left` is called when the proxy has taken its leave of the cluster."""
+        """Close all streams. `left` is called once the registration and leased keys are released."""
         for stop in self._at_stop:
             stop()
         if self._registry is not None:
@@ -216,16 +215,16 @@ class Services:
             left()
 
     def close(self) -> None:
-        """No call is under way any more."""
+        """Release resources after the last call has finished."""
         if self._shares is not None:
             self._shares.close()
 
     def figures(self) -> MetricValues:
-        """What the services count."""
+        """The services' metrics."""
         return total([measure() for measure in self._measures])
 
     def _member_list(self) -> MemberList:
-        """Shows this proxy, or all that are registered; the first worker registers for all of them."""
+        """Builds the MemberList handler. The first worker registers on behalf of all workers."""
         config = self._worker.config
         name = socket.gethostname()
         later = asyncio.get_running_loop().call_later

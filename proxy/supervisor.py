@@ -1,7 +1,6 @@
-"""The processes of a proxy: one that serves by itself, or a parent and its workers on one port (--workers).
+"""Runs the proxy as a single process, or supervises several workers on one port (--workers).
 
-Workers share nothing but the port. One that dies is started again; its socket stays open in the parent, so that the
-connections that come meanwhile wait instead of being refused.
+A worker that dies is restarted. The parent keeps its socket open, so new connections queue instead of being refused.
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ SILENCE_S: Final = 10.0
 FIRST_MESSAGE_S: Final = 30.0
 STOP_LIMIT_S: Final = DRAIN_S + 5.0
 UNREADY_MAX: Final = 3
-"""Times that a worker may die in a row before it is ready."""
+"""Consecutive start-up failures allowed per worker."""
 
 RESTART_WAIT_S: Final = 0.2
 
 
 def serve(config: ProxyConfig, logger: Logger) -> int:
-    """Serve until a signal or a failure ends it: an exit code, or minus the signal to die by. Raises StartFailed."""
+    """Serve until a signal or failure. Returns an exit code or a negated signal number. Raises StartFailed."""
     if config.upstream_tls.wanted:
         _check(lambda: upstream_context(config.upstream_tls))
     namespaces = namespaces_file(config)
@@ -80,7 +79,7 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
 
 
 def _check(read: Callable[[], object]) -> None:
-    """See that TLS files can be used."""
+    """Check that the TLS files are usable."""
     try:
         read()
     except OSError as error:
@@ -91,7 +90,7 @@ def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
     if not config.discovery_srv:
         return config
     from kvorum.client.transport.discovery import discover
-    from kvorum.net.srv import srv_records  # with a large library
+    from kvorum.net.srv import srv_records  # imports a large library
 
     found = discover(config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger)
     return replace(config, endpoints=found)
@@ -108,7 +107,7 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
 
 
 def _watch_descriptors(logger: Logger) -> None:
-    """From now on, in the running loop."""
+    """Start monitoring file descriptor usage on the running loop."""
     loop = asyncio.get_running_loop()
     watch = FdMonitor(logger)
 
@@ -119,11 +118,11 @@ def _watch_descriptors(logger: Logger) -> None:
     look()
 
 
-# Alone.
+# Single process.
 
 
 class _Signals:
-    """The control of a worker that is the proxy."""
+    """The `Control` of a single-process proxy, driven by signals."""
 
     def __init__(self, worker: WorkerContext, logger: Logger) -> None:
         self._worker = worker
@@ -152,7 +151,7 @@ class _Signals:
 
 
 def _serve_alone(worker: WorkerContext, logger: Logger) -> int:
-    """A failure cuts all connections, and the proxy begins anew: it keeps nothing that could be broken still."""
+    """After a failure, drop all connections and restart with fresh state."""
     unready = 0
     while True:
         control = _Signals(worker, logger)
@@ -171,11 +170,11 @@ def _serve_alone(worker: WorkerContext, logger: Logger) -> int:
         time.sleep(RESTART_WAIT_S)
 
 
-# Several.
+# Multiple workers.
 
 
 class _Line:
-    """The control of a worker that has a parent."""
+    """The `Control` of a supervised worker."""
 
     def __init__(self, lifeline: Lifeline, logger: Logger) -> None:
         self._lifeline = lifeline
@@ -204,7 +203,7 @@ class _Line:
 
 
 def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> None:
-    """The target of a worker's process."""
+    """The entry point of a worker process."""
     tie_to_parent(parent_pid, f"kvorum-proxy{worker.index}")
     os.set_inheritable(lifeline.fileno(), False)
     config = worker.config
@@ -227,11 +226,11 @@ class _Running:
     limit_s: float = FIRST_MESSAGE_S
     ready: bool = False
     reload_missed: bool = False
-    """SIGHUP came before it could take it."""
+    """SIGHUP arrived before the worker could handle it."""
 
 
 class Supervisor:
-    """Starts the workers, and starts again what dies, until a signal comes."""
+    """The parent process: starts workers and restarts those that die, until a signal stops it."""
 
     def __init__(
         self,
@@ -249,13 +248,13 @@ class Supervisor:
         self._workers: dict[int, _Running] = {}
         self._unready: dict[int, int] = {}
         self._due: dict[int, float] = {}
-        """When a worker that died is started again."""
+        """Restart times of dead workers."""
         self._said_ready = False
         self._awake_s = AwakeClock(time.monotonic)
         self._signal: int | None = None
 
     def run(self) -> int:
-        """An exit code, or minus the signal to die by. Raises StartFailed."""
+        """Returns an exit code or a negated signal number. Raises StartFailed."""
         run_dir = self._make_run_dir()
         wake_r, wake_w = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         numbers = (*STOP_SIGNALS, signal.SIGHUP)
@@ -276,7 +275,7 @@ class Supervisor:
             os.close(wake_w)
 
     def _make_run_dir(self) -> SocketDir:
-        """Where the workers meet. A proxy keeps nothing, so its data directory is the last choice."""
+        """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
         try:
             return make_socket_dir([*shared_places(os.environ), Path(self._config.data_dir)])
         except OSError as error:
@@ -317,7 +316,7 @@ class Supervisor:
         self._workers[index] = _Running(index, process, ours, Activity(process.pid), self._awake_s())
 
     def _turn(self, wake: int, timeout_s: float) -> bool:
-        """One wait; False when the proxy gives up."""
+        """One loop iteration. Returns False if the proxy must exit."""
         poll = select.poll()
         poll.register(wake, select.POLLIN)
         for worker in self._workers.values():
@@ -349,7 +348,7 @@ class Supervisor:
             self._reload()
 
     def _reload(self) -> None:
-        with contextlib.suppress(StartFailed):  # the workers say so, and all keep what they have
+        with contextlib.suppress(StartFailed):  # the workers log the error and keep their configuration
             self._namespaces = namespaces_file(self._config)
         for worker in self._workers.values():
             if worker.ready:
@@ -408,4 +407,4 @@ def _tell_stop(line: socket.socket) -> None:
     try:
         line.send(encode(ControlMessage.STOP))
     except OSError:
-        return  # it is gone, or will be killed when the time is over
+        return  # it has exited, or will be killed at the deadline

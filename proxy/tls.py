@@ -1,4 +1,4 @@
-"""A proxy's TLS: contexts from the files that its flags name, towards members and clients."""
+"""Builds the proxy's TLS contexts for member and client connections."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from kvorum.wire.tls.files import read_revoked
 from kvorum.wire.tls.guard import Guard
 
 PAGES: Final = ("http/1.1",)
-"""The ALPN name of a connection that fetches a page."""
+"""The ALPN protocols for HTTP requests to members."""
 
 
 def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
-    """Towards members. Raises UnusableFile for a file that cannot be used, or a certificate with a common name.
+    """The context for member connections. Raises UnusableFile, also for a certificate with a common name.
 
-    A member takes a call without a token for one of the user that the certificate names: through the proxy that would
-    be every client's call.
+    A member attributes calls without a token to the certificate's CN, so every client would act as that user.
     """
     context = wire.client_context(
         ca=Path(tls.ca_file) if tls.ca_file else None,
@@ -38,7 +37,7 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
 
 
 def listen_context(tls: ListenTls) -> ssl.SSLContext:
-    """Towards clients. Raises UnusableFile."""
+    """The context for client connections. Raises UnusableFile."""
     revoked = read_revoked(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
     return wire.server_context(
         Path(tls.cert_file),
@@ -51,21 +50,20 @@ def listen_context(tls: ListenTls) -> ssl.SSLContext:
 
 
 def connecting(tls: UpstreamTls, log: Logger, alpn: tuple[str, ...] = ("h2",)) -> ssl.SSLContext:
-    """The same as `upstream_context`; each connection begins with the newest files, and fails while they were never of
-    use."""
+    """`upstream_context`, reloaded for new connections. They fail until the files have loaded once."""
     files = (tls.cert_file, tls.key_file, tls.ca_file)
     return ReloadingContext(Reloadable(files, lambda: upstream_context(tls, alpn), log))
 
 
 def listening(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
-    """The same as `listen_context`, as new as the files are."""
+    """`listen_context`, reloaded when the files change."""
     files = (tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     return Reloadable(files, lambda: listen_context(tls), log)
 
 
 def common_name(cert_file: str) -> str:
-    """The CN of the first certificate of a PEM file, the last of several, or nothing. Raises UnusableFile."""
-    from cryptography import x509  # large, and few proxies have a certificate of their own
+    """The last CN of the first certificate in a PEM file, or "". Raises UnusableFile."""
+    from cryptography import x509  # a large import that few proxies need
 
     try:
         certificate = x509.load_pem_x509_certificate(Path(cert_file).read_bytes())

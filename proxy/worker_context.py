@@ -1,4 +1,4 @@
-"""What each of the processes that serve together is given."""
+"""The start-up parameters that the proxy passes to each worker process."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from kvorum.runtime.exit import StartFailed
 
 @dataclass(frozen=True, slots=True)
 class WorkerContext:
-    """One of `config.workers` processes."""
+    """The parameters of one of the `config.workers` processes."""
 
     config: ProxyConfig
     index: int
     run_dir: str | None
-    """The directory in which workers meet; None when there is one."""
+    """The directory that workers share; None with a single worker."""
     clients: BoundSocket
     metrics: BoundSocket | None
     namespaces: NamespacesFile | None = None
-    """What the namespaces file says, as it was when it could be used last."""
+    """The last valid contents of the namespaces file."""
 
 
 def knows_certificates(config: ProxyConfig) -> bool:
-    """Whether each client has shown a certificate of an authority that is trusted."""
+    """Whether every client must present a certificate from a trusted CA."""
     return config.listen_tls is not None and bool(config.listen_tls.trusted_ca_file)
 
 
 def namespaces_file(config: ProxyConfig) -> NamespacesFile | None:
-    """What `--namespaces-file` says. Raises StartFailed."""
+    """Loads `--namespaces-file`. Raises StartFailed."""
     if not config.namespaces_file:
         return None
     try:

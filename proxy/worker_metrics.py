@@ -1,6 +1,6 @@
-"""The workers of one proxy tell each other their figures: a scrape reaches one of them, and means all.
+"""Aggregates metrics across proxy workers, since a scrape reaches only one of them.
 
-Each listens on a unix socket in the proxy's run directory, and says its figures as JSON to whoever connects.
+Each worker listens on a Unix socket in the run directory and sends its metrics as JSON on every connection.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ ANSWER_BYTES: Final = 16 * 1024 * 1024
 
 
 class WorkerMetrics:
-    """The workers 0 to `count` - 1, of which this is `index`; `run_dir` is None when it is alone."""
+    """The metrics exchange of worker `index` of `count`. `run_dir` is None with a single worker."""
 
     def __init__(self, run_dir: str | None, index: int, count: int, measure: Measure) -> None:
         self._run_dir = run_dir
@@ -28,10 +28,10 @@ class WorkerMetrics:
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
-        """Answer the others from now on."""
+        """Start serving metrics to the other workers."""
         if self._run_dir is not None:
             path = Path(self._path(self._index))
-            path.unlink(missing_ok=True)  # of a worker that died in this place
+            path.unlink(missing_ok=True)  # left by this worker's predecessor
             self._server = await asyncio.start_unix_server(self._answer, str(path))
 
     def close(self) -> None:
@@ -39,7 +39,7 @@ class WorkerMetrics:
             self._server.close()
 
     async def figures(self) -> MetricValues:
-        """The sums over all workers that answer in time."""
+        """The sums over all workers that respond in time."""
         others = [self._ask(index) for index in range(self._count) if index != self._index]
         answers = await asyncio.gather(*others)
         parts = [self._measure(), *(part for part in answers if part is not None)]
@@ -61,5 +61,5 @@ class WorkerMetrics:
                 finally:
                     writer.close()
         except (OSError, TimeoutError, orjson.JSONDecodeError):
-            return None  # it is being started again; the page says how many have told
+            return None  # it is restarting; a metric shows how many workers reported
         return figures

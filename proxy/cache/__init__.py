@@ -1,1 +1,1 @@
-"""Replies to serializable reads, kept."""
+"""The proxy's cache of responses to serializable reads."""

@@ -1,4 +1,4 @@
-"""What the proxy learns of keys from the calls that pass through it, for the range cache."""
+"""Fills and invalidates the proxy's range cache from the calls that pass through the proxy."""
 
 from __future__ import annotations
 
@@ -28,15 +28,14 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.proxy.cache.range_cache import RangeCache
 
 SERIALIZABLE: Final = b"8\x01"
-"""The field `serializable`, true, as it is encoded in a RangeRequest."""
+"""The encoding of `serializable = true` in a RangeRequest."""
 
 LOOK_BYTES: Final = 4096
-"""A larger reply is not searched for revisions, which would cost more than it spares."""
+"""Larger responses are not parsed for revisions: that would cost more than it saves."""
 
 
 def header_revision(reply: bytes) -> int:
-    """The revision in the header of a reply; 0 where none can be read. The header is field 1 of every reply, and
-    first."""
+    """The revision in a response's header, or 0 if it is malformed. The header is always the first field."""
     if len(reply) < 2 or reply[0] != 0x0A or reply[1] > 0x7F:
         return 0
     return _revision_of(reply[2 : 2 + reply[1]])
@@ -51,7 +50,7 @@ def _revision_of(header: bytes) -> int:
 
 
 def is_serializable(request: bytes) -> bool:
-    """Whether a RangeRequest is. 40 ns for one without the field's bytes, which a parse (0.5 us) would tell of too."""
+    """Whether a RangeRequest is serializable. A byte search (40 ns) usually avoids the parse (0.5 us)."""
     if SERIALIZABLE not in request:
         return False
     try:
@@ -61,7 +60,7 @@ def is_serializable(request: bytes) -> bool:
 
 
 def serializable(message: bytes) -> bytes:
-    """The same RangeRequest, serializable, as clients encode it: fields in order."""
+    """The serializable form of a RangeRequest, with fields in order as clients encode them."""
     if lone_key(message) is not None:
         return message + SERIALIZABLE
     asked = RangeRequest.FromString(message)
@@ -70,21 +69,21 @@ def serializable(message: bytes) -> bytes:
 
 
 def linearizable(request: bytes) -> bytes:
-    """The same RangeRequest, not serializable."""
+    """The linearizable form of a RangeRequest."""
     parsed = RangeRequest.FromString(request)
     parsed.serializable = False
     return parsed.SerializeToString()
 
 
 class Invalidator:
-    """Tells the cache what calls have shown. Until somebody reads serializably that is the revision alone."""
+    """Updates the cache from responses. Until the first serializable read it tracks only the revision."""
 
     def __init__(self, cache: RangeCache) -> None:
         self.cache = cache
         self._wanted = False
 
     def ask(self, prefix: bytes, message: bytes, now: float) -> tuple[bytes | None, bool]:
-        """(the kept reply or None, whether the read is serializable). `message` is as the client sent it."""
+        """Returns (cached response or None, whether the read is serializable) for the client's original request."""
         cache = self.cache
         kept = cache.get(prefix, message, now)
         if kept is not None:
@@ -106,8 +105,8 @@ class Invalidator:
         *,
         is_for_all: bool = True,
     ) -> None:
-        """A read was answered. `message` and `shown` are what the client sent and gets; `request` and `reply` the same
-        at the member, where the namespace is part of the keys. A reply that is not for all is not kept."""
+        """Handles a Range response, and caches it if `is_for_all`. `message` and `shown` are the client's request and
+        response; `request` and `reply` are the member's, whose keys include the namespace."""
         cache = self.cache
         if not self._wanted and not cache.listens:
             cache.saw(header_revision(reply))
@@ -120,7 +119,7 @@ class Invalidator:
             asked = RangeRequest.FromString(request)
             found = RangeResponse.FromString(reply) if len(reply) <= LOOK_BYTES else None
         except DecodeError:
-            return  # who asked cannot read it either
+            return  # the client cannot parse it either
         if asked.revision <= 0:
             self._saw_range(asked, found, revision)
         if is_for_all:
@@ -136,16 +135,16 @@ class Invalidator:
         cache.saw(revision)
 
     def on_first_part(self, path: str, message: bytes) -> None:
-        """The first reply on the stream of a call that has such."""
+        """Handles the first response of a streaming call."""
         if path == paths.RANGE_STREAM:
             revision = RangeStreamResponse.FromString(message).range_response.header.revision
-            self.cache.saw_range(b"\0", b"\0", revision)  # whatever was asked for
+            self.cache.saw_range(b"\0", b"\0", revision)  # regardless of the requested range
             self.cache.saw(revision)
         else:
             self.on_reply(path, b"", message)
 
     def on_events(self, message: bytes) -> None:
-        """A WatchResponse, with keys as at the member, is about to be delivered."""
+        """Handles a WatchResponse with full keys, before it is delivered."""
         cache = self.cache
         if not cache.listens:
             cache.saw(header_revision(message))
@@ -155,7 +154,7 @@ class Invalidator:
             cache.saw(event.kv.mod_revision)
 
     def on_reply(self, path: str, request: bytes, reply: bytes) -> None:
-        """A call other than a Range was answered, with keys as at the member."""
+        """Handles the response to any call but Range, with full keys."""
         cache = self.cache
         revision = header_revision(reply)
         cache.saw(revision)
@@ -165,15 +164,15 @@ class Invalidator:
                 try:
                     lesson(self, request, reply, revision)
                 except DecodeError:
-                    cache.clear()  # something was done, and nobody can read what
+                    cache.clear()  # the effect of the call is unknown
 
     def on_failure(self, path: str, request: bytes, code: int, text: str) -> None:
-        """A call ended with an error."""
+        """Handles a failed call."""
         if code == errors.COMPACTED.code and text == errors.COMPACTED.message:
             if path == paths.RANGE:
                 self.cache.saw_compaction(RangeRequest.FromString(request).revision + 1)
         elif code == errors.USER_EMPTY.code and text == errors.USER_EMPTY.message:
-            self.cache.clear()  # users are on: what is kept is from before, and no more for all
+            self.cache.clear()  # authentication was enabled: cached responses are no longer public
         elif not was_rejected(code, text) and path in LESSONS and self.cache.listens:
             loss = LOSSES.get(path)
             if loss is None:
@@ -182,18 +181,18 @@ class Invalidator:
             try:
                 loss(self, request)
             except DecodeError:
-                return  # nor could the member read it
+                return  # the member could not parse it either
 
     def _saw_range(self, asked: RangeRequest, found: RangeResponse | None, revision: int) -> None:
-        """`found` is None where it was not looked at."""
+        """`found` is None if the response was not parsed."""
         if asked.range_end:
             self.cache.saw_range(asked.key, asked.range_end, revision)
         else:
-            # What was kept since the key changed last is as good.
+            # Entries cached since the key's last change are still valid.
             since = found.kvs[0].mod_revision if found is not None and found.kvs else revision
             self.cache.saw_key(asked.key, since)
 
-    # Lessons: what each kind of call shows.
+    # Invalidation after each kind of successful call.
 
     def put(self, request: bytes, _reply: bytes, revision: int) -> None:
         self.cache.saw_key(PutRequest.FromString(request).key, revision)
@@ -223,7 +222,7 @@ class Invalidator:
         self.cache.saw_compaction(CompactionRequest.FromString(request).revision)
 
     def revoke(self, _request: bytes, _reply: bytes, revision: int) -> None:
-        # Keys may have got the lease, and lost it now, since a reply was kept: it does not tell.
+        # Any key may have been attached to the lease after it was cached.
         self.cache.saw_range(b"\0", b"\0", revision)
 
     def lock(self, _request: bytes, reply: bytes, revision: int) -> None:
@@ -244,7 +243,7 @@ class Invalidator:
     def permissions(self, _request: bytes, _reply: bytes, _revision: int) -> None:
         self.cache.clear()
 
-    # What is not known after a failure.
+    # Invalidation after a failed call.
 
     def lost_put(self, request: bytes) -> None:
         self.cache.lost_sight(PutRequest.FromString(request).key, b"")
@@ -267,10 +266,10 @@ LESSONS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
     paths.RESIGN: Invalidator.resign,
     **dict.fromkeys(paths.PERMISSION_CHANGES, Invalidator.permissions),
 }
-"""What the cache is told of the answers to calls, by path: (request, reply, revision)."""
+"""Invalidation handlers by gRPC path. Each takes (request, response, revision)."""
 
 LOSSES: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
     paths.PUT: Invalidator.lost_put,
     paths.DELETE_RANGE: Invalidator.lost_delete,
 }
-"""What is no longer known after a write that may have been done; for the others that is everything."""
+"""Invalidation handlers for writes with an unknown outcome. Writes not listed invalidate everything."""

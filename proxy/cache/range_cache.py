@@ -1,19 +1,19 @@
-"""The range cache: replies to reads, kept for serializable reads of the same.
+"""The proxy's range cache, which serves repeated serializable reads.
 
-A serializable read may see an old state, but never, from here, one in which a key is older than this proxy has already
-shown it, or knows it to be: whatever it learns of later revisions drops what it holds of earlier ones.
+A serializable read may be stale, but the cache never returns a version of a key older than one that this proxy has
+already seen.
 
-- What is learnt of one key (a write, a read, an event) is looked up, and drops what holds the key at once.
-- What is learnt of a range is noted; an entry is compared with the notes of its time when it is next asked for. So
-  nothing here takes longer with more entries.
-- A reply is kept only if its revision is at least the greatest that this proxy has seen. Replies of a member that lags
-  behind, or that were under way while a write was answered, are not.
-- An entry is used for `MAX_AGE_S`: nobody tells the proxy of writes and compactions elsewhere, nor of a restored
-  backup, after which even a past revision is another one.
+- A write, read or event on a single key immediately evicts older entries that contain the key.
+- Seeing a range adds a *note*. An entry is checked against newer notes at its next lookup, so no operation slows down
+  as the cache grows.
+- A response is cached only if its revision is at least the highest seen. This excludes responses from a lagging member,
+  and those that a write overtook.
+- Entries expire after `MAX_AGE_S`: the proxy is not notified of writes and compactions elsewhere, or of a restore,
+  which can change even past revisions.
 
-Reads at a revision of their own show the past, whatever is learnt; a compaction ends them.
+Writes do not invalidate reads at an explicit revision; compaction does.
 
-Replies to users are not kept: what one may read can change at any member, and only that member would know.
+Responses to authenticated users are not cached, because permissions can change without the proxy noticing.
 """
 
 from __future__ import annotations
@@ -26,30 +26,29 @@ from kvorum.proxy.cache.shared import SharedInvalidations
 from kvorum.ranges import covers, overlap
 
 CACHE_BYTES: Final = 64 << 20
-"""Bound of the cache: requests, replies, and `ENTRY_BYTES` each."""
+"""Cache capacity, counting requests, responses and `ENTRY_BYTES` per entry."""
 
 ENTRY_BYTES: Final = 700
-"""What an entry takes beside its request and its reply: 580 as measured with 40,000 of one short key each, and room for
-tables that have just grown."""
+"""Overhead per entry: 580 bytes measured with 40,000 single-key entries, plus headroom for table growth."""
 
 MAX_SHARE: Final = 8
-"""A reply larger than this part of the bound is not kept."""
+"""A response larger than 1/MAX_SHARE of the capacity is not cached."""
 
 MAX_AGE_S: Final = 5.0
-"""How long an entry is used."""
+"""Lifetime of an entry."""
 
 MAX_NOTES: Final = 128
-"""Ranges that notes are kept of. Entries not asked for since a note that is gone are dropped."""
+"""Range notes retained. Entries that were not checked against a discarded note are evicted."""
 
 MAX_ODD_RANGES: Final = 64
-"""Kept entries whose range is neither one key nor a prefix: each costs a comparison with every key that is learnt."""
+"""Limit on entries that cover neither a single key nor a prefix: each costs a comparison per invalidated key."""
 
 EntryKey = tuple[bytes, bytes]
-"""Namespace, and the request as it came."""
+"""The namespace and the client's original request."""
 
 
 class CachedReply:
-    """A kept reply."""
+    """A cache entry."""
 
     __slots__ = (
         "at_revision",
@@ -78,26 +77,26 @@ class CachedReply:
         self.start = start
         self.end = end
         self.revision = revision
-        """The header's: the state that the reply shows, unless the request named another."""
+        """The header's revision, which is the revision read unless the request specified one."""
         self.reply = reply
         self.at_revision = at_revision
-        """The revision that the request asked for; 0: the latest."""
+        """The requested revision; 0 means the latest."""
         self.fresh_until = fresh_until
         self.looked_at = looked_at
-        """The number of the last note that it was compared with."""
+        """The number of the last note that the entry was checked against."""
         self.size = len(key[0]) + len(key[1]) + len(reply) + ENTRY_BYTES
 
 
 class RangeCache:
-    """The entries of one worker. Ranges are as requests give them: an empty end is one key, a zero byte no end."""
+    """One worker's range cache. As in the API, an empty range end means a single key and a zero byte means no end."""
 
     def __init__(self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None) -> None:
-        """`shared` is what the other workers of this proxy know; None: there are none."""
+        """`shared` holds the other workers' invalidations; None with a single worker."""
         self._bound_bytes = size_bytes
         self._shared = shared
         self._cleared = 0
         self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
-        # Entries of the latest state, by what they cover.
+        # Entries for the latest revision, indexed by the keys that they cover.
         self._keys: dict[bytes, list[CachedReply]] = {}
         self._prefixes: dict[bytes, list[CachedReply]] = {}
         self._prefix_lengths: dict[int, int] = {}
@@ -106,24 +105,24 @@ class RangeCache:
         self._notes: OrderedDict[tuple[bytes, bytes], tuple[int, int]] = OrderedDict()
         self._noted = 0
         self._forgotten = 0
-        """The number of the latest note that is gone."""
+        """The number of the last discarded note."""
         self._compacted = 0
         self.newest = 0
-        """The greatest revision that any reply has shown."""
+        """The highest revision seen in any response."""
         self.size_bytes = 0
         self.hits = 0
         self.misses = 0
 
     @property
     def listens(self) -> bool:
-        """Whether it matters what keys calls have shown, and not only at which revision."""
+        """Whether the cache needs the keys of calls as well as their revisions."""
         return bool(self._entries) or self._shared is not None
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def get(self, prefix: bytes, request: bytes, now: float) -> bytes | None:
-        """The kept reply to these bytes of a serializable read."""
+        """The cached response to an encoded serializable read."""
         key = (prefix, request)
         entry = self._entries.get(key)
         if entry is None:
@@ -141,9 +140,9 @@ class RangeCache:
         return entry.reply
 
     def confirm(self, key: EntryKey, reply: bytes, now: float) -> bool:
-        """Whether just this reply is kept already, of the latest revision that is known: then it is as fresh as new.
+        """Renews the entry if this exact response is cached at the latest known revision; returns whether it did.
 
-        For reads of what does not change it takes the place of `put`, at a tenth of its cost.
+        For unchanged data this replaces `put` at a tenth of the cost.
         """
         entry = self._entries.get(key)
         if entry is None or entry.reply != reply or entry.revision < self.newest:
@@ -162,12 +161,11 @@ class RangeCache:
         *,
         at_revision: int = 0,
     ) -> bool:
-        """Keeps a reply as the answer to `key`; whether it may be kept.
+        """Caches a response under `key`; returns whether it is cacheable. Call `saw_key` or `saw_range` first.
 
-        `revision` is the reply's; `at_revision` the one that was asked for, 0 for the latest. What the reply shows is
-        to be told before, with `saw_key` or `saw_range`.
+        `revision` is the response's; `at_revision` is the requested one, 0 for the latest.
         """
-        # The request alone is bounded by the wire, so an entry is at most one message of it larger than the share.
+        # The transport bounds the request, so an entry exceeds its share by at most one message.
         if len(reply) > self._bound_bytes // MAX_SHARE or len(key[1]) > self._bound_bytes // MAX_SHARE:
             return False
         if at_revision < self._compacted if at_revision else revision < self.newest:
@@ -185,15 +183,15 @@ class RangeCache:
             self._drop(next(iter(entries.values())))
         return True
 
-    # What the proxy learns.
+    # Invalidation.
 
     def saw(self, revision: int) -> None:
-        """A reply had this revision in its header. Every reply does, whatever else is learnt from it."""
+        """Records the header revision of a response. Called for every response."""
         if revision > self.newest:
             self.newest = revision
 
     def saw_key(self, key: bytes, since: int) -> None:
-        """The key's value has changed at revision `since`, or is known not to be older."""
+        """Records that the key changed at revision `since`, or is known to be at least that new."""
         if self._shared is not None:
             self._shared.note_key(key, since)
         if not self._entries:
@@ -202,7 +200,7 @@ class RangeCache:
         if held is not None:
             self._drop_older(held, since)
         if self._prefixes:
-            # Kept prefixes have few lengths: one lookup each, however many there are.
+            # Cached prefixes have few distinct lengths, and each length costs one lookup.
             for length in list(self._prefix_lengths):
                 held = self._prefixes.get(key[:length]) if length <= len(key) else None
                 if held is not None:
@@ -220,14 +218,14 @@ class RangeCache:
         if not self._entries:
             return
         known = self._notes.get((start, end))
-        # What has been kept since that note has at least its revision.
+        # Entries cached after that note have at least its revision.
         if known is None or known[0] < revision:
             self._note(start, end, revision)
 
     def lost_sight(self, start: bytes, end: bytes) -> None:
-        """The range may have changed: a write ended in an error that does not say."""
+        """Invalidates a range after a write with an unknown outcome."""
         if self._shared is not None:
-            # What the others have kept may be newer than all that this worker has seen.
+            # Other workers' entries may be newer than any revision that this worker has seen.
             self._shared.note_clear()
         if not end:
             self.saw_key(start, self.newest + 1)
@@ -236,7 +234,7 @@ class RangeCache:
             self._note(start, end, self.newest + 1)
 
     def saw_compaction(self, revision: int) -> None:
-        """What was before this revision is compacted."""
+        """Records a compaction at this revision."""
         if self._shared is not None:
             self._shared.note_compaction(revision)
         if revision > self._compacted:
@@ -244,7 +242,7 @@ class RangeCache:
             self._noted += 1
 
     def clear(self) -> None:
-        """Forgets all entries: who may read what has changed."""
+        """Evicts all entries, as after a permission change."""
         if self._shared is not None:
             self._shared.note_clear()
         self._forget_all()
@@ -258,7 +256,7 @@ class RangeCache:
             "kvorum_grpc_proxy_cache_bytes": self.size_bytes,
         }
 
-    # Within.
+    # Internals.
 
     def _forget_all(self) -> None:
         self._entries.clear()
@@ -281,7 +279,7 @@ class RangeCache:
         notes[place] = (revision, self._noted)
 
     def _holds(self, entry: CachedReply) -> bool:
-        """Whether an entry still holds, in view of the notes since it was last looked at."""
+        """Whether an entry is still valid, given the notes added since its last check."""
         if entry.at_revision:
             if entry.at_revision < self._compacted:
                 return False
@@ -297,7 +295,7 @@ class RangeCache:
         return True
 
     def _holds_elsewhere(self, entry: CachedReply, shared: SharedInvalidations) -> bool:
-        """Whether an entry holds in view of what the other workers know."""
+        """Whether an entry is still valid, given the other workers' invalidations."""
         if shared.cleared != self._cleared:
             self._cleared = shared.cleared
             self._forget_all()

@@ -1,4 +1,4 @@
-"""Range calls through the cache, and the way upstream on which the cache learns of all other calls."""
+"""Serves Range from the proxy's cache, and wraps the upstream so that other calls invalidate the cache."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _LEARNT_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
 
 
 class InvalidatingUpstream:
-    """An upstream whose answers the cache is told of. Ranges are not: they are told of where they are kept."""
+    """An upstream wrapper that reports responses to the cache. `CachedReads` reports Range responses itself."""
 
     def __init__(self, upstream: Transport, learner: Invalidator) -> None:
         self._upstream = upstream
@@ -69,7 +69,7 @@ class InvalidatingUpstream:
 
 
 class _Learning:
-    """The handler of a call that has its replies on a stream."""
+    """A stream handler that reports the first response to the cache."""
 
     def __init__(self, learner: Invalidator, path: str, handler: CallHandler) -> None:
         self._learner = learner
@@ -89,7 +89,7 @@ class _Learning:
 
 
 class _Watching:
-    """The handler of a watch stream."""
+    """A watch stream handler that reports events to the cache."""
 
     def __init__(self, learner: Invalidator, handler: CallHandler) -> None:
         self._learner = learner
@@ -105,19 +105,18 @@ class _Watching:
 
 
 def is_anybody(caller: Caller) -> bool:
-    """Whether the same answer may be given to others, and theirs to this caller.
+    """Whether this caller may share cached responses with others.
 
-    Only a member knows what the user of a token may read at this moment, and whether there is a leader, which callers
-    who ask for one are to be told (WP10).
+    Only a member can check a token's current permissions, or that there is a leader if the caller requires one (WP10).
     """
     return not (caller.token or caller.hasleader)
 
 
 class CachedReads:
-    """The Range method: serializable reads are answered from the cache, all others refresh it.
+    """The Range handler: serializable reads are served from the cache, and other reads refresh it.
 
-    With `ordered`, a member that answers a serializable read with an older state than this proxy has shown is not
-    believed: the read is repeated as a linearizable one, which sees whatever was shown before it began.
+    With `ordered`, a serializable read that returns an older revision than this proxy has already returned is retried
+    as a linearizable read.
     """
 
     def __init__(
@@ -129,7 +128,7 @@ class CachedReads:
         ordered: bool,
         owned: Callable[[bytes], bytes | None] | None = None,
     ) -> None:
-        """`owned` gives the reply to a read of a key that this proxy owns, or None."""
+        """`owned` returns the response for a key that this proxy owns through key leasing, or None."""
         self._reads = reads
         self._resolve = callers.resolve_or_wait
         self._learner = learner
@@ -141,7 +140,7 @@ class CachedReads:
         return {RANGE: self._handle}
 
     def streams(self) -> dict[str, StreamOpen]:
-        """RangeStream is not answered from the cache."""
+        """RangeStream bypasses the cache."""
         return {}
 
     def _handle(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
@@ -179,7 +178,7 @@ class CachedReads:
 
 
 class _Range(BudgetedCall):
-    """A Range that a member answers."""
+    """A Range call that is forwarded to a member."""
 
     __slots__ = ("learner", "message", "pieces", "seen")
 
@@ -213,7 +212,7 @@ class _Range(BudgetedCall):
             if not self._has_slot:
                 self.defer()
                 return
-            if not code and not reply:  # else it failed, or was retried at another member and came whole
+            if not code and not reply:  # otherwise it failed, or a retry at another member arrived unchunked
                 self._on_pieces(pieces)
                 return
         if self.seen and not code and header_revision(reply) < self.seen:
@@ -267,7 +266,7 @@ class _Range(BudgetedCall):
 def _show(
     connection: ServerConnection, stream_id: int, passage: ResponseFilter | None, code: int, text: str, reply: bytes
 ) -> bytes | None:
-    """Answers the client; the reply that it gets, or None for an error."""
+    """Responds to the client. Returns the response sent, or None after an error."""
     if passage is not None:
         code, text, reply = passage.settle(code, text, reply)
     if code:

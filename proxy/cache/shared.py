@@ -1,11 +1,11 @@
-"""What the workers of one proxy tell each other for their caches, in memory that all of them map.
+"""Propagates cache invalidations between proxy workers through shared memory.
 
-A client's next connection may reach another worker. So what a worker learns of keys must count in the others before
-its client has the answer: that rules out messages. Each worker writes to a region of its own, which has no lock since
-nobody else writes there, and looks into the others' when it is about to use a reply it has kept.
+A client's next connection may reach another worker, so an invalidation must be visible to all workers before the client
+gets its response. That rules out messages. Each worker writes only its own region, without locks, and checks the other
+regions before it uses a cache entry.
 
-A region is 64-bit numbers: a few for all keys, then the greatest revision by the key's checksum. Keys that share a
-place make a cache forget more than it must, never less.
+A region is an array of 64-bit integers: a few global ones, then the highest revision per key checksum. Collisions cause
+extra evictions, never stale reads.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Final
 from zlib import crc32
 
 _RANGES: Final = 0
-"""The greatest revision that a whole range is known of."""
+"""The highest revision seen for any range."""
 _ANY: Final = 1
-"""The greatest revision that anything is known of."""
+"""The highest revision seen for any key or range."""
 _COMPACTED: Final = 2
 _CLEARED: Final = 3
-"""How often everything was to be forgotten."""
+"""The number of full invalidations."""
 _KEYS: Final = 8
 
 PLACES: Final = 1 << 16
@@ -30,7 +30,7 @@ REGION_BYTES: Final = 8 * (_KEYS + PLACES)
 
 
 class SharedInvalidations:
-    """The regions of all workers, as seen by one of them."""
+    """One worker's view of all workers' invalidation regions."""
 
     def __init__(self, regions: list[memoryview], index: int) -> None:
         """`regions`: 64-bit unsigned, REGION_BYTES each; `index` is this worker's own."""
@@ -38,41 +38,41 @@ class SharedInvalidations:
         self._others = regions[:index] + regions[index + 1 :]
 
     def note_key(self, key: bytes, revision: int) -> None:
-        """A key is known not to be older than this."""
+        """Publishes that the key is at least as new as this revision."""
         self._raise(_KEYS + (crc32(key) & (PLACES - 1)), revision)
         self._raise(_ANY, revision)
 
     def note_range(self, revision: int) -> None:
-        """A range is known as of this revision."""
+        """Publishes that a range was seen at this revision."""
         self._raise(_RANGES, revision)
         self._raise(_ANY, revision)
 
     def note_compaction(self, revision: int) -> None:
-        """Earlier revisions are compacted."""
+        """Publishes a compaction."""
         self._raise(_COMPACTED, revision)
 
     def note_clear(self) -> None:
-        """Everything is to be forgotten."""
+        """Invalidates all entries."""
         self._own[_CLEARED] += 1
 
     def key(self, key: bytes) -> int:
-        """An entry of this key that is older is not to be used."""
+        """The minimum valid revision for an entry of this key."""
         place = _KEYS + (crc32(key) & (PLACES - 1))
         return max([max(other[place], other[_RANGES]) for other in self._others])
 
     @property
     def any(self) -> int:
-        """An entry of a range that is older is not to be used."""
+        """The minimum valid revision for a range entry."""
         return max([other[_ANY] for other in self._others])
 
     @property
     def compacted(self) -> int:
-        """An entry of an earlier revision is not to be used."""
+        """The minimum valid revision for a historical entry."""
         return max([other[_COMPACTED] for other in self._others])
 
     @property
     def cleared(self) -> int:
-        """Changes when everything is to be forgotten."""
+        """A counter that changes with each full invalidation."""
         return sum([other[_CLEARED] for other in self._others])
 
     def _raise(self, place: int, revision: int) -> None:
@@ -82,7 +82,7 @@ class SharedInvalidations:
 
 
 def open_shared(path: Path, index: int, count: int) -> SharedInvalidations:
-    """Maps the file that the workers 0 to `count` - 1 share; whoever is first makes it. Raises OSError."""
+    """Maps the file that `count` workers share, creating it if necessary. Raises OSError."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
         os.ftruncate(descriptor, count * REGION_BYTES)

@@ -1,6 +1,6 @@
-"""The console of a proxy, and the API as JSON that it calls, beside the plain pages of the client port.
+"""Serves the web console and the JSON API on the proxy's client port.
 
-A browser is whom its calls show it to be: a tenant sees its own keys, and its own figures.
+A browser is identified like any other client: a tenant sees only its own keys and metrics.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvorum.wire.exchange import JSON, Exchange, Request
 from kvorum.wire.routes import UnaryHandler
 
 USE: Final = f"{ROOT}/api/use"
-"""What the caller uses, and may use."""
+"""The endpoint for the caller's usage and limits."""
 
 SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
 
@@ -38,7 +38,7 @@ FROM_ELSEWHERE: Final = "cross-origin request rejected: the Origin header does n
 
 
 class ConsoleHttp:
-    """HTTP on the client port: the console, `gateway`, and the other pages, which `pages` serves."""
+    """The HTTP router of the client port: console, JSON gateway, and `pages` for all other paths."""
 
     def __init__(self, pages: HttpRoutes, gateway: JsonGateway, use: UsageEndpoint, *, has_tenants: bool) -> None:
         self._pages = pages
@@ -69,9 +69,9 @@ class ConsoleHttp:
 
 
 class UsageEndpoint:
-    """Tells callers what they use. `range_` is the proxy's own handler: whoever it refuses is told nothing.
+    """The console's usage endpoint. A caller is authorized by a read through `range_`, the proxy's own handler.
 
-    `figures` gives those of all workers; `spawn` runs a coroutine; `now` is the loop's clock.
+    `figures` returns the metrics of all workers, `spawn` runs a coroutine, and `now` is the loop's clock.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class UsageEndpoint:
         self._now = now
 
     def show(self, request: Request) -> None:
-        """Answer a request."""
+        """Serve a request."""
         try:
             metadata = metadata_of(request.exchange.headers)
         except ValueError as error:
@@ -100,7 +100,7 @@ class UsageEndpoint:
         self._range(connection, CALL, head, COUNT_ALL)
 
     def on_counted(self, request: Request, head: Any, keys: int | None) -> None:
-        """The cluster has answered the caller; `keys` is None for a user who may not read all of them."""
+        """Continue with the key count, which is None if the user may not read all keys."""
         connection: Any = JsonConnection(request.exchange, self._now())
         try:
             tenant = self._callers.resolve(connection, head)
@@ -118,7 +118,7 @@ class UsageEndpoint:
 
 
 class _Counting:
-    """Takes the answer to the count of the caller's keys."""
+    """The response sink for the count of the caller's keys."""
 
     def __init__(self, use: UsageEndpoint, request: Request, head: Any) -> None:
         self._use = use
@@ -129,14 +129,14 @@ class _Counting:
         self._use.on_counted(self._request, self._head, RangeResponse.FromString(message).count)
 
     def fail(self, _stream_id: int, code: int, text: str) -> None:
-        if Status(Code(code), text) == errors.PERMISSION_DENIED:  # by the cluster, which knows the user
+        if Status(Code(code), text) == errors.PERMISSION_DENIED:  # the cluster did authenticate the user
             self._use.on_counted(self._request, self._head, None)
         else:
             refuse(self._request, code, text)
 
 
 def use_of_tenant(tenant: Tenant, figures: MetricValues) -> dict[str, Any]:
-    """What one tenant uses in all workers, and may use; nothing of others."""
+    """One tenant's limits, and its usage across all workers."""
 
     def own(name: str) -> int | None:
         return next((number for labels, number in figures.get(name, ()) if labels == [tenant.name]), None)
@@ -160,7 +160,7 @@ def use_of_tenant(tenant: Tenant, figures: MetricValues) -> dict[str, Any]:
 
 
 def use_of_proxy(figures: MetricValues) -> dict[str, Any]:
-    """What a proxy without tenants does for all its clients."""
+    """Usage totals of a proxy without tenants."""
     return {
         "tenant": None,
         "requests": sum(number for _, number in figures["grpc_server_started_total"]),

@@ -1,7 +1,7 @@
-"""The page /proxy/metrics: figures as families of the Prometheus client library.
+"""Renders /proxy/metrics with the Prometheus client library.
 
-Imported at the first scrape, in a side thread: the library takes 3.5 MiB and 20 ms that a proxy nobody scrapes need not
-pay. The registry and its collectors are made once, since each would be a cycle that nobody collects.
+Imported in a thread at the first scrape, because the library costs 3.5 MiB and 20 ms. The registry and collectors are
+created once, because they form reference cycles that are never collected.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvorum.telemetry.prometheus import TolerantProcessCollector, page_of
 
 
 class ProxyCollector(Collector):
-    """One family per series that has a figure."""
+    """A Prometheus collector with one metric family per series that has a value."""
 
     def __init__(self) -> None:
         self.figures: MetricValues = {}
@@ -30,7 +30,7 @@ class ProxyCollector(Collector):
             if name not in self.figures:
                 continue
             numbers = self.figures[name] if series.labels else [[(), self.figures[name]]]
-            # Not the library's own families: they would give each counter another name, and no gauge one in `_total`.
+            # The library's family classes would rename counters and do not support gauges ending in `_total`.
             metric = Metric(name, series.help, "counter" if series.is_counter else "gauge")
             metric.samples = [
                 Sample(name, dict(zip(series.labels, values, strict=True)), number) for values, number in numbers
@@ -46,9 +46,9 @@ TolerantProcessCollector(registry=_REGISTRY)
 
 
 def render(figures: MetricValues) -> bytes:
-    """The page in the text format 0.0.4, with what the platform says of this process. One call at a time."""
+    """The metrics, including process metrics, in text format 0.0.4. Not thread-safe."""
     unknown = figures.keys() - SERIES.keys()
     assert not unknown, f"figures without a series: {unknown}"
     _COLLECTOR.figures = figures
-    # The library puts `_total` to the head of every counter's family, also to one that has it.
+    # The library appends `_total` to each counter's family name, even if it already ends so.
     return page_of(_REGISTRY).replace(b"_total_total ", b"_total ")

@@ -1,4 +1,4 @@
-"""One page of another server by HTTP/1.1: a member's /metrics, parsed by h11."""
+"""A minimal HTTP/1.1 client on h11, with which the proxy fetches a member's /metrics."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ _READ_BYTES: Final = 256 * 1024
 
 
 class FetchFailed(Exception):
-    """The page could not be had; the text says why."""
+    """The HTTP request failed."""
 
 
 async def fetch(endpoint: Endpoint, path: str, tls: ssl.SSLContext | None) -> bytes:
-    """The body of a page. Raises FetchFailed."""
+    """GET a path and return the body. Raises FetchFailed."""
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await _fetch(endpoint, path, tls)

@@ -1,4 +1,4 @@
-"""Whether the proxy and what is behind it serve (PX23)."""
+"""Health checks of the proxy and its upstream cluster (PX23)."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ GET_TIMEOUT_S: Final = 1.0
 WATCH_TIMEOUT_S: Final = 3.0
 
 Done = Callable[[str | None], None]
-"""None when all is well, else the reason why it is not."""
+"""Receives None if healthy, otherwise the reason."""
 
 _GET: Final = RangeRequest(key=b"a").SerializeToString()
 _CREATE: Final = WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString()
 _SERVED: Final = (errors.PERMISSION_DENIED.message, errors.USER_EMPTY.message)
-"""Answers of a member that serves, but not us: the checks have no token."""
+"""Authentication errors count as healthy, because the checks send no token."""
 
 
 def check_get(upstream: Upstream, done: Done) -> None:
-    """A read of the key `a`."""
+    """Check that the key `a` can be read."""
 
     def answered(code: int, text: str, message: bytes) -> None:
         if code == Code.DEADLINE_EXCEEDED:
@@ -38,7 +38,7 @@ def check_get(upstream: Upstream, done: Done) -> None:
 
 
 def check_all(upstream: Upstream, done: Done) -> None:
-    """That read, then a watch of the key, which must come to be."""
+    """Check that the key `a` can be read and watched."""
 
     def read(reason: str | None) -> None:
         if reason is None:
@@ -50,7 +50,7 @@ def check_all(upstream: Upstream, done: Done) -> None:
 
 
 class _CreatedWatch:
-    """A watch that is ended as soon as it was created, or refused."""
+    """A probe watch, canceled as soon as it is created or rejected."""
 
     def __init__(self, upstream: Upstream, done: Done) -> None:
         self._done: Done | None = done
@@ -68,13 +68,13 @@ class _CreatedWatch:
         self._end(None if text in _SERVED else f"WATCH ERROR:{text or Code(code).name}")
 
     def on_writable(self) -> None:
-        """One request needs no more room."""
+        """A single request needs no flow control."""
 
     def _end(self, reason: str | None) -> None:
         done, self._done = self._done, None
         stream, self._stream = self._stream, None
         if stream is not None:
-            # Not from within its own callback.
+            # The stream must not be canceled from its own callback.
             asyncio.get_running_loop().call_soon(stream.cancel)
         if done is not None:
             done(reason)

@@ -1,7 +1,6 @@
-"""The API as JSON on top of the proxy's own handlers: who calls so is the same caller, with the same limits.
+"""Adapts the proxy's gRPC handlers to the JSON gateway, so JSON clients get the same identity and limits.
 
-The gateway (`kvorum.json`) stands in for the wire, and knows no connections. The proxy's handlers look at theirs, to
-see who calls: here they get one for each call.
+`kvorum.json` has no connection objects, but the handlers need one to identify the caller. Each call gets a stand-in.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ CALL: Final = 0
 
 
 class JsonConnection:
-    """What handlers see of a connection. `sink` is what a unary call is answered to."""
+    """A stand-in connection for one JSON call. `sink` receives a unary response."""
 
     __slots__ = ("_sink", "context", "now", "peer", "peer_common_name")
 
     streams: Collection[int] = (CALL,)
-    """Whether the client is still there is not looked at: what waited for a moment is done all the same."""
+    """Disconnects are not detected: a briefly queued call is executed regardless."""
 
     def __init__(self, exchange: Exchange, now: float, sink: Any = None) -> None:
         self._sink = sink
@@ -37,12 +36,12 @@ class JsonConnection:
         self._sink.reply(stream_id, message)
 
     def fail(self, stream_id: int, code: int, text: str) -> None:
-        """The call ended with a gRPC status."""
+        """The call failed with a gRPC status."""
         self._sink.fail(stream_id, code, text)
 
 
 class JsonStream:
-    """A streaming call and its connection; all else is the gateway's stream."""
+    """A wrapper that adds a connection to the JSON gateway's stream."""
 
     def __init__(self, stream: Any, now: float) -> None:
         self._stream = stream
@@ -52,7 +51,7 @@ class JsonStream:
         return getattr(self._stream, name)
 
     def offer(self, framed: bytes, messages: int) -> bool:
-        """Messages with their prefixes, if the stream is writable; else nothing, and False."""
+        """Sends framed messages if the stream is writable; returns whether it did."""
         if not self._stream.writable:
             return False
         self._stream.send_framed(framed, messages)
@@ -60,12 +59,12 @@ class JsonStream:
 
 
 def unary_for_json(handlers: Mapping[str, UnaryHandler], now: Callable[[], float]) -> dict[str, UnaryHandler]:
-    """The handlers by path, as the gateway may call them; `now` is the loop's clock."""
+    """Adapts unary handlers to the JSON gateway. `now` is the loop's clock."""
     return {path: _unary(handler, now) for path, handler in handlers.items()}
 
 
 def streams_for_json(openers: Mapping[str, StreamOpen], now: Callable[[], float]) -> dict[str, StreamOpen]:
-    """The same for streams."""
+    """Adapts stream handlers to the JSON gateway."""
     return {path: _stream(opener, now) for path, opener in openers.items()}
 
 

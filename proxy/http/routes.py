@@ -1,4 +1,4 @@
-"""What a proxy serves over plain HTTP: health and metrics, its own and the cluster's (PX23, PX24)."""
+"""The proxy's health and metrics endpoints, for itself and for the cluster (PX23, PX24)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
 class HttpRoutes:
-    """Serves the pages. `spawn` runs a coroutine; `own_metrics` gives the page /proxy/metrics."""
+    """The router for health and metrics. `spawn` runs a coroutine; `own_metrics` renders /proxy/metrics."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class HttpRoutes:
         exchange.respond(200, (METRICS,), await self._own_metrics())
 
     async def _say_member_metrics(self, exchange: Exchange) -> None:
-        """The page of one member, whichever answers first when asked in a random order."""
+        """Serve the metrics of the first member that responds, trying them in random order."""
         endpoints = self._upstream.endpoints.all
         random.shuffle(endpoints)
         for endpoint in endpoints:

@@ -1,1 +1,1 @@
-"""Keep-alives of many clients as few renewals upstream."""
+"""Coalesces the lease keep-alives of many proxy clients into few upstream renewals."""

@@ -1,8 +1,7 @@
-"""LeaseKeepAlive streams of clients, and the one upstream stream that the callers of one kind share.
+"""The proxy's LeaseKeepAlive service. Clients with the same metadata share one upstream stream.
 
-What a client sees is what a member does: a reply per request in the order of the requests (L7), TTL 0 for an unknown
-lease (L8), OK after a half-close (L10), `no leader` where it asked for one (WP11). While upstream is away asks wait,
-and are repeated.
+Clients see a member's behaviour: one response per request, in order (L7), TTL 0 for an unknown lease (L8), OK after a
+half-close (L10), and `no leader` if they require one (WP11). While the upstream is down, requests wait and are retried.
 """
 
 from __future__ import annotations
@@ -30,24 +29,23 @@ from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHan
 from kvorum.wire.server_calls import ServerStream
 
 MAX_PENDING: Final = 1024
-"""Keep-alives of one client stream that wait for their answer; beyond that the stream is not read."""
+"""Pending keep-alives per client stream. At the limit the proxy stops reading the stream."""
 
 MAX_WAITING: Final = 100_000
-"""Keep-alives of all streams that wait. Beyond that a stream that asks ends with `too many requests`."""
+"""Pending keep-alives of all streams. A stream that exceeds the limit fails with `too many requests`."""
 
 SEND_LEASES: Final = 1000
-"""Renewals in one write, 16 kB: between two writes the stream may be no longer writable."""
+"""Renewals per write (16 kB). Writability is checked between writes."""
 
 STALLED_S: Final = 15.0
-"""An upstream that owes an answer for so long is given up, and another stream opened. A member answers, or ends the
-stream, within its request timeout of 7 s."""
+"""An upstream stream that is unresponsive for this long is replaced. A member's request timeout is 7 s."""
 
 FIRST_PAUSE_S: Final = 0.05
 LAST_PAUSE_S: Final = 1.0
-"""Between upstream streams that bring no answer; doubled each time."""
+"""Bounds of the exponential backoff between upstream streams that yield no response."""
 
 _TRANSPORT: Final = frozenset((Code.OK, Code.CANCELLED, Code.UNAVAILABLE, Code.INTERNAL, Code.RESOURCE_EXHAUSTED))
-"""Ends of an upstream stream that are nobody's fault here, unless they carry a text of the API."""
+"""Status codes that indicate a transport failure, unless the message is an API error."""
 
 
 class KeepAliveStream:
@@ -100,13 +98,13 @@ class KeepAliveStream:
         self._send()
 
     def reply(self, token: int, message: bytes) -> None:
-        """The answer to the ask `token`."""
+        """Delivers the response to request `token`."""
         self._source.service.waiting -= 1
         self._answers[token - self._first_token] = message
         self._send()
 
     def end(self, code: int, text: str) -> None:
-        """Ends the stream."""
+        """Closes the stream."""
         if not self._ended:
             self.on_cancel(None)
             self._stream.end(code, text)
@@ -126,7 +124,7 @@ class KeepAliveStream:
 
 
 class _Source:
-    """The upstream stream for callers with the same metadata: a token, and whether they want a leader."""
+    """The upstream stream shared by callers with the same token and require-leader setting."""
 
     def __init__(self, service: KeepAliveService, caller: Caller) -> None:
         self.service = service
@@ -152,20 +150,20 @@ class _Source:
             self.wake()
 
     def leave(self, number: int, unanswered: list[int]) -> None:
-        """A client's stream has ended."""
+        """A client's stream was closed."""
         self.clients.pop(number, None)
         self.renewals.leave(number, unanswered)
         if self.idle:
             self.close()
 
     def wake(self) -> None:
-        """Something may have to be sent: what one turn of the loop brings goes out in one write."""
+        """Schedules a send. The renewals of one event loop iteration share a write."""
         if not self._flush_armed and self._pause is None:
             self._flush_armed = True
             self.service.call_soon(self._flush)
 
     def close(self) -> None:
-        """Ends the upstream stream and the timers."""
+        """Closes the upstream stream and cancels the timers."""
         self.service.drop(self)
         stream, self._stream = self._stream, None
         if stream is not None:
@@ -195,7 +193,7 @@ class _Source:
         self._arm()
 
     def _arm(self) -> None:
-        """Sees that `_tick` comes when something is due."""
+        """Schedules `_tick` for the next deadline."""
         at = self.renewals.due_at
         sent_at = self.renewals.oldest_sent_at
         if sent_at is not None and (at is None or sent_at + STALLED_S < at):
@@ -221,14 +219,14 @@ class _Source:
         if self.renewals.queued:
             self.wake()
 
-    # For the upstream stream.
+    # Upstream stream callbacks.
 
     def answer(self, stream: ClientStream | None, message: bytes) -> None:
         if stream is None or stream is not self._stream:
             return
         try:
             asks = self.renewals.answered(LeaseKeepAliveResponse.FromString(message))
-        except (DecodeError, ValueError):  # what follows cannot be matched with what was asked
+        except (DecodeError, ValueError):  # later responses cannot be matched to their requests
             stream.cancel()
             return
         self._pause_s = 0.0
@@ -270,7 +268,7 @@ class _Source:
 
 
 class _Answers:
-    """What comes on one upstream stream."""
+    """The response handler of one upstream stream."""
 
     def __init__(self, source: _Source) -> None:
         self._source = source
@@ -288,7 +286,7 @@ class _Answers:
 
 
 class KeepAliveService:
-    """LeaseKeepAlive for all clients of a worker, and LeaseRevoke, after which nothing of the lease is remembered.
+    """One worker's LeaseKeepAlive service. It also intercepts LeaseRevoke to drop the lease's cached state.
 
     `now` is the clock of `call_later`, in seconds.
     """
@@ -307,17 +305,17 @@ class KeepAliveService:
         self.call_soon = call_soon
         self.call_later = call_later
         self.waiting = 0
-        """Keep-alives that wait for their answer."""
+        """The number of pending keep-alives."""
         self._callers = callers
         self._sources: dict[Fields, _Source] = {}
         self._numbers = 0
 
     def unary(self) -> dict[str, UnaryHandler]:
-        """The unary method of etcdserverpb.Lease that is looked at."""
+        """The LeaseRevoke handler."""
         return calls.pass_through(self._revoke, self._callers, (LEASE_REVOKE,))
 
     def streams(self) -> dict[str, StreamOpen]:
-        """The streaming method of etcdserverpb.Lease."""
+        """The LeaseKeepAlive handler."""
         return {KEEP_ALIVE: self._open}
 
     def forget(self, lease_id: int) -> None:
@@ -328,7 +326,7 @@ class KeepAliveService:
                 source.wake()
 
     def stop(self, status: Status) -> None:
-        """Ends all streams with this status."""
+        """Closes all streams with this status."""
         for source in list(self._sources.values()):
             for client in list(source.clients.values()):
                 client.end(*status)

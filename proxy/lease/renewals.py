@@ -1,15 +1,15 @@
-"""Which keep-alives become renewals upstream: the core of keep-alive coalescing.
+"""The pure core of the proxy's keep-alive coalescing: decides which keep-alives become upstream renewals.
 
-A lease is renewed upstream at most once per interval, a third of its TTL, however many streams ask:
+A lease is renewed upstream at most once per interval (a third of its TTL), however many streams request it:
 
-- Asks that come while a renewal is under way share its reply.
-- A stream that asks soon after a renewal gets what is left of the TTL, rounded down: never more than the lease has.
-- A member would have renewed for each of them; so the lease is *owed* a renewal, which happens at the end of the
-  interval, and the lease lives at least as long as at a member.
-- A stream that has had a reply to this renewal and asks again wants another one, and gets it: at once, or `REPEAT_S`
-  after the last renewal, however fast it asks. So does one for whom less than a second is left.
+- Requests that arrive while a renewal is in flight share its response.
+- A request shortly after a renewal gets the remaining TTL, rounded down so that it is never overstated.
+- A member would have renewed on each such request, so the lease is *owed* a renewal at the end of the interval. It
+  therefore lives at least as long as without the proxy.
+- A stream's second request since a renewal forces a new one, at the earliest `REPEAT_S` after the last. So does any
+  request when less than a second remains.
 
-A lease that upstream does not know (TTL 0) is remembered by nobody: only those who asked are told.
+An unknown lease (TTL 0) is reported to the waiting streams and not cached.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ from typing import Final
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse
 
 REPEAT_S: Final = 0.1
-"""Renewals that a stream causes by asking again and again have at least this between them."""
+"""Minimum interval between renewals forced by repeated requests."""
 
 MAX_INTERVAL_S: Final = 60.0
-"""The longest interval. A lease revoked elsewhere is noticed by its end; and what is owed must be renewed while the
-asker's token, good for five minutes by default, surely is."""
+"""Maximum interval. It bounds the time to notice a lease revoked elsewhere, and ensures that an owed renewal is sent
+while the client's token (five minutes by default) is valid."""
 
 MAX_LEASES: Final = 100_000
-"""Leases that are remembered, about 700 bytes each. Beyond it a renewal serves only those who already wait for it."""
+"""Leases tracked, at about 700 bytes each. Beyond the limit a renewal serves only requests already waiting."""
 
 MAX_IN_FLIGHT: Final = 10_000
-"""Renewals sent and not answered. What is beyond it waits here."""
+"""Renewals in flight. Further ones are queued."""
 
 Ask = tuple[int, int]
-"""(stream, token): the stream's number, and its own number for the ask."""
+"""A keep-alive request: (stream number, request token within the stream)."""
 
 
 class _Lease:
-    """One lease that is asked for, or was renewed less than an interval ago."""
+    """The state of a lease that has pending requests or was renewed within the last interval."""
 
     __slots__ = (
         "asked_at",
@@ -58,23 +58,23 @@ class _Lease:
         self.waiting: dict[int, list[int]] = {}
         """Tokens by stream."""
         self.served: set[int] = set()
-        """Streams that have had an answer since the last renewal."""
+        """Streams that have received a response since the last renewal."""
         self.ttl_s = 0
-        """By the answer to the last renewal; 0: there was none."""
+        """The TTL from the last renewal; 0 before the first."""
         self.header = b""
-        """Of that answer, encoded: a message for each lease would take half a kilobyte more."""
+        """That response's header, encoded: a message object would cost another 500 bytes per lease."""
         self.renewed_at = 0.0
         """When that renewal was sent: the member renewed no earlier."""
         self.asked_at = 0.0
-        """When somebody asked last who was answered without a renewal of his own, or shares one already sent."""
+        """Time of the last request that was served locally or joined a renewal in flight."""
         self.owed = False
-        """Somebody was, since the last renewal."""
+        """Whether there was such a request since the last renewal."""
         self.sent_at: float | None = None
-        """When the renewal under way was sent."""
+        """When the renewal in flight was sent."""
         self.due_at = 0.0
-        """When to look at it again."""
+        """Time of the next check."""
         self.heap_at = -1.0
-        """The entry of the heap that counts; -1: none."""
+        """The time of the valid heap entry; -1 if there is none."""
 
     def asks(self) -> list[Ask]:
         return [(stream, token) for stream, tokens in self.waiting.items() for token in tokens]
@@ -88,25 +88,25 @@ class _Lease:
 
 
 class Renewals:
-    """The leases of one upstream stream. Time is in seconds on any clock that does not go back."""
+    """The renewal scheduler for one upstream stream. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._leases: dict[int, _Lease] = {}
         self._queue: dict[int, None] = {}  # to be sent, in this order
-        self._in_flight: deque[tuple[int, _Lease]] = deque()  # answered in the order sent (L7)
+        self._in_flight: deque[tuple[int, _Lease]] = deque()  # responses arrive in this order (L7)
         self._window = MAX_IN_FLIGHT
         self._heap: list[tuple[float, int]] = []
         self.renewals = 0
-        """How many were sent."""
+        """The number of renewals sent."""
 
     @property
     def idle(self) -> bool:
-        """Nothing is under way, remembered or owed."""
+        """Whether nothing is in flight, tracked or owed."""
         return not self._leases and not self._in_flight
 
     @property
     def queued(self) -> bool:
-        """Whether `take` may give something to send."""
+        """Whether `take` may return renewals."""
         return bool(self._queue) and len(self._in_flight) < self._window
 
     @property
@@ -116,7 +116,7 @@ class Renewals:
 
     @property
     def oldest_sent_at(self) -> float | None:
-        """When the oldest renewal under way was sent."""
+        """When the oldest renewal in flight was sent."""
         return self._in_flight[0][1].sent_at if self._in_flight else None
 
     @property
@@ -125,7 +125,7 @@ class Renewals:
         return self._heap[0][0] if self._heap else None
 
     def ask(self, stream: int, token: int, lease_id: int, now: float) -> bytes | None:
-        """A client's keep-alive: its reply, a LeaseKeepAliveResponse; or None, and it waits for a renewal."""
+        """Handles a keep-alive. Returns an encoded response, or None if it must wait for a renewal."""
         lease = self._leases.get(lease_id)
         if lease is None:
             lease = self._leases[lease_id] = _Lease()
@@ -135,7 +135,7 @@ class Renewals:
                 lease.served.add(stream)
                 lease.owed = True
                 lease.asked_at = now
-                # Fields of a message may be joined as they are encoded.
+                # Encoded protobuf fields can be concatenated.
                 return lease.header + LeaseKeepAliveResponse(ID=lease_id, TTL=left_s).SerializeToString()
             if now < lease.renewed_at + REPEAT_S:
                 if not lease.waiting:
@@ -150,7 +150,7 @@ class Renewals:
         return None
 
     def leave(self, stream: int, lease_ids: Iterable[int]) -> None:
-        """The stream has ended, with asks for these leases unanswered. What nobody else wants is not sent."""
+        """Drops a closed stream's pending requests, and renewals that no other stream needs."""
         for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
             if lease is not None and lease.waiting.pop(stream, None) is not None:
@@ -166,7 +166,7 @@ class Renewals:
             lease = self._leases[lease_id]
             if not lease.waiting:
                 assert lease.owed and lease.ttl_s
-                if now >= lease.asked_at + lease.ttl_s:  # more was promised to nobody; upstream was away that long
+                if now >= lease.asked_at + lease.ttl_s:  # the upstream outage outlasted every promised TTL
                     del self._leases[lease_id]
                     continue
             lease.sent_at = now
@@ -176,7 +176,7 @@ class Renewals:
         return taken
 
     def answered(self, reply: LeaseKeepAliveResponse) -> list[Ask]:
-        """Upstream answered a renewal; those who get this reply. Raises ValueError when it is not the oldest one's."""
+        """Returns the requests that an upstream response completes. Raises ValueError if it is out of order."""
         if not self._in_flight or self._in_flight[0][0] != reply.ID:
             raise ValueError(f"out-of-order response for lease {reply.ID:016x}")
         lease_id, lease = self._in_flight.popleft()
@@ -200,13 +200,13 @@ class Renewals:
         return asks
 
     def lost(self) -> None:
-        """The upstream stream ended, and nobody is to blame: what was under way is to be sent again, first."""
+        """Handles a transport failure: renewals in flight return to the front of the queue."""
         again: dict[int, None] = {}
         while self._in_flight:
             lease_id, lease = self._in_flight.popleft()
             lease.sent_at = None
             known = self._leases.setdefault(lease_id, lease)
-            if known is not lease:  # asked for again since it was revoked
+            if known is not lease:  # requested again after it was revoked
                 for stream, tokens in lease.waiting.items():
                     known.wait(stream, tokens)
             if known.sent_at is None:
@@ -217,10 +217,9 @@ class Renewals:
             self._drop_unwanted(lease_id, self._leases[lease_id])
 
     def refused(self) -> list[Ask]:
-        """The upstream stream ended with an error for one of the renewals under way.
+        """Handles an upstream error caused by one renewal in flight. Returns the requests to fail.
 
-        When only one is, those who wait for it get the error. Else it is not known which: all are sent again, one by
-        one, and nobody gets it yet.
+        If several are in flight the cause is unknown, so none fails yet and they are resent one at a time.
         """
         if len(self._in_flight) != 1:
             if self._in_flight:
@@ -235,7 +234,7 @@ class Renewals:
         return lease.asks()
 
     def fail(self) -> list[Ask]:
-        """The upstream stream ended with an error for all who wait: they get it. What is owed stays owed."""
+        """Returns all waiting requests, after an upstream error that applies to all. Owed renewals remain owed."""
         self._window = MAX_IN_FLIGHT
         self.lost()
         asks: list[Ask] = []
@@ -247,7 +246,7 @@ class Renewals:
         return asks
 
     def forget(self, lease_id: int) -> None:
-        """The lease was revoked: what is remembered of it is wrong, and so may be the answer under way."""
+        """Drops a revoked lease's state. A response in flight may be stale too."""
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             return
@@ -258,7 +257,7 @@ class Renewals:
             self._queue[lease_id] = None
 
     def tick(self, now: float) -> None:
-        """Looks at what is due: owed renewals are queued, what nobody asked for again is forgotten."""
+        """Queues owed renewals that are due, and drops idle leases."""
         heap = self._heap
         while heap and heap[0][0] <= now:
             at, lease_id = heappop(heap)
@@ -269,14 +268,14 @@ class Renewals:
             if lease.due_at > at:
                 self._look_at(lease_id, lease, lease.due_at)
             elif lease.sent_at is not None or lease_id in self._queue:
-                continue  # its answer sets the next time
+                continue  # its response schedules the next check
             elif lease.waiting or lease.owed:
                 self._queue[lease_id] = None
             else:
                 del self._leases[lease_id]
 
     def _drop_unwanted(self, lease_id: int, lease: _Lease) -> None:
-        """Forgets what nobody waits for, nor is promised."""
+        """Drops a lease that has no waiting request and is owed no renewal."""
         if lease.waiting or lease.owed or lease.sent_at is not None:
             return
         self._queue.pop(lease_id, None)
@@ -284,8 +283,7 @@ class Renewals:
             del self._leases[lease_id]
 
     def _look_at(self, lease_id: int, lease: _Lease, at: float) -> None:
-        """Sees that `tick` comes to the lease at that time. Mostly a lease has one entry in the heap: a later time is
-        found when the earlier one has come."""
+        """Schedules a check of the lease. A later time is pushed only when the earlier heap entry is due."""
         lease.due_at = at
         if lease.heap_at < 0 or at < lease.heap_at:
             lease.heap_at = at

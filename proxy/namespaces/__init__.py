@@ -1,5 +1,5 @@
-"""Namespaces: a caller sees the keys under a prefix as if there were no others, and under names without the prefix.
+"""Proxy namespaces: a client sees only the keys under a prefix, with the prefix removed.
 
-`namespace.py` has the arithmetic of keys and ranges, `kv.py`, `watch.py`, `lease.py`, `locks.py` and `auth.py` rewrite
-the messages of one service each, and `calls.py` puts them together: bytes in, bytes out, by path of the method.
+`namespace.py` maps keys and ranges. `kv.py`, `watch.py`, `lease.py`, `locks.py` and `auth.py` each rewrite one
+service's messages, and `calls.py` applies them to encoded messages by gRPC path.
 """

@@ -1,4 +1,4 @@
-"""The permissions of roles, in place: the calls of the Auth service that carry keys."""
+"""Rewrites the key ranges of role permissions for a proxy namespace, in place."""
 
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import (
@@ -10,7 +10,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 
 
 def prefix_grant(namespace: Namespace, request: AuthRoleGrantPermissionRequest) -> None:
-    if request.HasField("perm"):  # without one the server says so (A41)
+    if request.HasField("perm"):  # the server rejects a missing one (A41)
         perm = request.perm
         perm.key, perm.range_end = namespace.interval(perm.key, perm.range_end)
 
@@ -20,7 +20,7 @@ def prefix_revoke(namespace: Namespace, request: AuthRoleRevokePermissionRequest
 
 
 def strip_role(namespace: Namespace, response: AuthRoleGetResponse) -> None:
-    """What the role allows within the namespace; wider permissions are shown as far as they reach into it."""
+    """Clips the role's permissions to the namespace."""
     inside = []
     for perm in response.perm:
         interval = namespace.strip_interval(perm.key, perm.range_end)

@@ -1,10 +1,9 @@
-"""Calls through a namespace: a request's bytes to those for the server, a reply's bytes to those for the caller.
+"""Rewrites encoded requests and responses for a proxy namespace, by gRPC method.
 
-    outwards = UNARY[paths.PUT]
-    message, strip = outwards(namespace, message)      # ApiError: it is no such message
+    message, strip = UNARY[paths.PUT](namespace, message)  # ApiError if malformed
     reply = strip(namespace, reply) if strip else reply
 
-Each message is parsed once and written once. A reply that cannot hold a key is not looked at: `strip` is None.
+Each message is parsed and serialized once. `strip` is None if the response cannot contain a key.
 """
 
 from collections.abc import Callable
@@ -44,24 +43,23 @@ from kvorum.proxy.namespaces import auth, kv, lease, locks
 from kvorum.proxy.namespaces.namespace import Namespace
 
 StripReply = Callable[[Namespace, bytes], bytes]
-"""(namespace, reply) -> the reply for the caller. Raises DecodeError for what is no such message and ForeignKeyError
-for one that holds a key of others."""
+"""Strips the namespace from a response. Raises DecodeError or ForeignKeyError."""
 
 Look = Callable[[Any], None]
-"""Is shown a request as it goes to the server, under whole names; may raise ApiError."""
+"""Inspects a request after its keys are prefixed. May raise ApiError."""
 
 
 class MethodRewrite(Protocol):
-    """How the calls of one method leave a namespace."""
+    """The namespace rewrite for one gRPC method."""
 
     def __call__(
         self, namespace: Namespace, message: bytes, look: Look | None = None, /
     ) -> tuple[bytes, StripReply | None]:
-        """A request to (the request for the server, what to do with its reply). Raises ApiError."""
+        """Returns the upstream request and the function that strips its response. Raises ApiError."""
 
 
 def parse_request(message_type: Any, message: bytes) -> Any:
-    """A request of that type, without fields that are not known: one could carry a key. Raises ApiError (G8)."""
+    """Parses a request and drops unknown fields, which could carry a key. Raises ApiError (G8)."""
     try:
         request = message_type.FromString(message)
     except DecodeError as error:
@@ -88,7 +86,7 @@ def _call(
     strip_reply: StripReply | None = None,
     shows: Callable[[Any], bool] = lambda _request: True,
 ) -> MethodRewrite:
-    """`shows(request)` says whether the reply may hold a key."""
+    """`shows(request)` returns whether the response may contain a key."""
 
     def outwards(namespace: Namespace, message: bytes, look: Look | None = None, /) -> tuple[bytes, StripReply | None]:
         request = parse_request(request_type, message)
@@ -101,7 +99,7 @@ def _call(
 
 
 def _names_no_key(_namespace: Namespace, _request: Any) -> None:
-    """The request of a call of which only the reply has keys."""
+    """No-op rewrite for methods that have keys only in the response."""
 
 
 strip_range: Final = _stripped(RangeResponse, kv.strip_range)
@@ -140,4 +138,4 @@ SERVER_STREAMS: Final[dict[str, MethodRewrite]] = {
     paths.RANGE_STREAM: _call(RangeRequest, kv.prefix_range, strip_range_stream),
     paths.OBSERVE: _call(LeaderRequest, locks.prefix_leader, _strip_leader),
 }
-"""The methods with one request and a stream of replies, each of which goes through what `MethodRewrite` says."""
+"""The server-streaming methods that carry keys. Each response is stripped."""

@@ -1,7 +1,6 @@
-"""Requests and replies of the KV service, in place.
+"""Adds and strips the proxy's namespace prefix in KV messages, in place.
 
-Nothing may pass by that is not known here: a field of a later API version could carry a key, so callers parse with
-`calls.py`, which drops unknown fields.
+A field from a later API version could carry a key, so callers parse with `calls.py`, which drops unknown fields.
 """
 
 from collections.abc import Iterable
@@ -24,7 +23,7 @@ from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 
 
 def prefix_range(namespace: Namespace, request: RangeRequest) -> None:
-    """Also for RangeStream, which asks with the same message."""
+    """Also used for RangeStream, which has the same request type."""
     request.key, request.range_end = namespace.interval(request.key, request.range_end)
 
 
@@ -37,7 +36,7 @@ def prefix_delete_range(namespace: Namespace, request: DeleteRangeRequest) -> No
 
 
 def prefix_txn(namespace: Namespace, request: TxnRequest) -> None:
-    """Compares and both branches, at every depth."""
+    """Prefixes the comparisons and both branches, recursively."""
     for compare in request.compare:
         compare.key, compare.range_end = namespace.interval(compare.key, compare.range_end)
     _prefix_branch(namespace, request.success)

@@ -1,16 +1,16 @@
-"""The replies of the Lease service that carry keys. Leases themselves belong to the cluster, not to a namespace."""
+"""Filters the keys in Lease responses for a proxy namespace. Leases themselves are cluster-wide."""
 
 from kvorum.pb.rpc_pb2 import LeaseTimeToLiveResponse
 from kvorum.proxy.namespaces.namespace import Namespace
 
 
 def strip_time_to_live(namespace: Namespace, response: LeaseTimeToLiveResponse) -> None:
-    """Only the keys inside; a lease may have others."""
+    """Keeps only the attached keys that are in the namespace."""
     response.keys[:] = _keys_inside(namespace, response)
 
 
 def has_foreign_keys(namespace: Namespace, response: LeaseTimeToLiveResponse) -> bool:
-    """Whether a key of somebody else's goes when this lease is revoked."""
+    """Whether revoking this lease would delete a key outside the namespace."""
     return len(_keys_inside(namespace, response)) < len(response.keys)
 
 

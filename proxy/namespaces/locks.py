@@ -1,6 +1,6 @@
-"""Requests and replies of the Lock and Election services, in place.
+"""Adds and strips the proxy's namespace prefix in Lock and Election messages, in place.
 
-Their keys are `name/lease`: an empty name is legal (LE1), and under it everything still lies in the namespace.
+Their keys are `name/lease`. An empty name is valid (LE1), and its keys are still inside the namespace.
 """
 
 from kvorum.pb.election_pb2 import (
@@ -51,7 +51,7 @@ def strip_leader(namespace: Namespace, response: LeaderResponse) -> None:
 
 
 def prefix_proclaim(namespace: Namespace, request: ProclaimRequest) -> None:
-    if request.HasField("leader"):  # without one the server says so (LE19)
+    if request.HasField("leader"):  # the server rejects a missing one (LE19)
         _prefix_leader_key(namespace, request.leader)
 
 

@@ -1,4 +1,4 @@
-"""What a key and a range are on either side of a namespace."""
+"""Maps keys and ranges between a proxy namespace and the cluster's keyspace."""
 
 from typing import Final
 
@@ -6,14 +6,13 @@ from kvorum.ranges import FROM_KEY, end_of_prefix
 
 
 class ForeignKeyError(AssertionError):
-    """A reply holds a key that the request cannot have asked for. It is never passed on."""
+    """A response contains a key outside the namespace. It is never forwarded."""
 
 
 class Namespace:
-    """The keys that begin with `prefix`, which must not be empty; outside they have their whole names, inside what
-    follows the prefix.
+    """The keys under a non-empty `prefix`. The cluster sees *full* keys, clients see *relative* keys.
 
-    A name inside is never empty, as no key is: the key that equals the prefix itself is out of the namespace's sight.
+    Keys are never empty, so the key that equals the prefix is invisible in the namespace.
     """
 
     __slots__ = ("_size", "end", "prefix")
@@ -22,23 +21,22 @@ class Namespace:
         assert prefix
         self.prefix: Final = prefix
         self.end: Final = end_of_prefix(prefix)
-        """Range end of the whole namespace: FROM_KEY when nothing sorts behind it."""
+        """The namespace's range end; FROM_KEY if no key sorts after it."""
         self._size: Final = len(prefix)
 
     def __repr__(self) -> str:
         return f"Namespace({self.prefix!r})"
 
-    # Inwards to outwards.
+    # Relative to full keys.
 
     def key(self, key: bytes) -> bytes:
-        """A key under its whole name. An empty one stays empty, so that the server refuses it as it always does."""
+        """The full key. An empty key stays empty, so that the server rejects it as usual."""
         return self.prefix + key if key else key
 
     def interval(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-        """A range under its whole name: open-ended ones end with the namespace, inverted ones stay inverted.
+        """The full range. Open-ended ranges stop at the namespace's end; inverted ones stay inverted.
 
-        With an empty key nothing is left of the range: the server refuses it for the key, and should one not, it would
-        still find nothing.
+        An empty key yields an empty range, which matches nothing even if a server fails to reject it.
         """
         if not key:
             return b"", b""
@@ -47,21 +45,21 @@ class Namespace:
         return self.prefix + key, self.end if range_end == FROM_KEY else self.prefix + range_end
 
     def watch_interval(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-        """As `interval`, by the rule of Watch that an empty key is one zero byte (W8)."""
+        """Like `interval`, but an empty key means one zero byte (W8)."""
         return self.interval(key or b"\0", range_end)
 
-    # Outwards to inwards.
+    # Full to relative keys.
 
     def strip(self, key: bytes) -> bytes:
-        """The name inside of a key in a reply; raises ForeignKeyError."""
+        """The relative key. Raises ForeignKeyError."""
         if not key.startswith(self.prefix):
             raise ForeignKeyError(f"a reply within the namespace {self.prefix!r} has the key {key!r}")
         return key[self._size :]
 
     def strip_interval(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes] | None:
-        """What a range over whole names covers of the namespace, in names inside; None for nothing.
+        """The intersection of a full range with the namespace, in relative keys; None if it is empty.
 
-        For the ranges of role permissions, which may reach beyond the namespace on either side.
+        Used for role permissions, which may extend beyond the namespace on either side.
         """
         prefix, end, size = self.prefix, self.end, self._size
         if not range_end:
@@ -73,8 +71,8 @@ class Namespace:
             return None
         start_inside = key[size:] if key > prefix else b""
         if open_ended or (end != FROM_KEY and range_end >= end):
-            # Everything there is, as the API writes it: of role root without a first key, else from one zero byte on.
+            # The API starts "all keys" at an empty key for the root role, otherwise at a zero byte.
             return (start_inside if start_inside else key and FROM_KEY), FROM_KEY
-        if range_end <= prefix or range_end == prefix + b"\0":  # at most the key that no name inside can be
+        if range_end <= prefix or range_end == prefix + b"\0":  # covers at most the invisible prefix key
             return None
         return start_inside or b"\0", range_end[size:]

@@ -1,7 +1,7 @@
-"""A large RangeResponse, taken out of its namespace while it arrives: to do it whole would stall all other callers.
+"""Strips the namespace from a large RangeResponse incrementally, so that it does not stall other proxy clients.
 
-A protobuf message that is cut between top-level fields gives valid messages of the same type, and their concatenation
-means the same. So each piece is parsed and checked as a small reply is.
+Splitting a protobuf message between top-level fields gives valid messages of the same type, whose concatenation is
+equivalent. Each chunk is therefore parsed and checked like a small response.
 """
 
 from typing import Final
@@ -17,7 +17,7 @@ _MAX_HEAD_BYTES: Final = 11
 
 
 class RangeChunks:
-    """Collects the pieces. Without a passage they stay as they came. Both methods raise ApiError."""
+    """A collector of response chunks, which stay unchanged without a filter. Both methods raise ApiError."""
 
     def __init__(self, passage: ResponseFilter | None) -> None:
         self._response_filter = passage

@@ -1,4 +1,4 @@
-"""One call on its way through a namespace."""
+"""Applies a proxy namespace to one call: rewrites the request and filters its responses."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from kvorum.proxy.namespaces.namespace import ForeignKeyError, Namespace
 OUTWARDS: Final[dict[str, MethodRewrite]] = {**UNARY, **SERVER_STREAMS}
 
 Retry = Callable[[Status | None], None]
-"""Called once: with None to make the call again from its beginning, else with what it ends with."""
+"""Called once: with None to restart the call, or with the status to fail it with."""
 
 
 Join = Callable[[Retry, int], None]
-"""Is given what makes the call again, and how many bytes it holds meanwhile. May call it at once."""
+"""Queues a retry callback, given the bytes that the call holds. May invoke it immediately."""
 
 
 class AdmissionPending(Exception):
-    """Whether the call may go on is not known yet: `join(retry, size_bytes)`, and leave it."""
+    """The admission decision is not available yet. Queue the call with `join(retry, size_bytes)`."""
 
     def __init__(self, join: Join) -> None:
         super().__init__("not known yet")
@@ -31,8 +31,7 @@ class AdmissionPending(Exception):
 
 
 class ResponseFilter:
-    """What the replies of one call go through: `reply` for each message, then `end`; `settle` does both for a unary
-    call."""
+    """The filter for one call's responses. Call `reply` per message, then `end`; `settle` does both for unary calls."""
 
     __slots__ = ("_namespace", "_strip")
 
@@ -41,7 +40,7 @@ class ResponseFilter:
         self._strip = strip
 
     def reply(self, message: bytes) -> bytes:
-        """A reply for the caller. Raises ApiError instead of showing what is not the caller's."""
+        """The response for the client. Raises ApiError rather than leak keys from outside the namespace."""
         strip = self._strip
         if strip is None:
             return message
@@ -54,10 +53,10 @@ class ResponseFilter:
             raise ApiError(Status(Code.INTERNAL, "the reply holds keys outside of the namespace")) from None
 
     def end(self, code: int) -> None:
-        """The call has ended with this gRPC code, CANCELLED if its caller left."""
+        """The call finished with this gRPC code; CANCELLED if the client left."""
 
     def settle(self, code: int, text: str, message: bytes) -> tuple[int, str, bytes]:
-        """The answer to a unary call, for its caller."""
+        """Filters the outcome of a unary call."""
         if not code:
             try:
                 message = self.reply(message)
@@ -69,7 +68,7 @@ class ResponseFilter:
 
 
 def enter(namespace: Namespace, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
-    """A call into a namespace: (the request for the server, what its replies go through, or None). Raises ApiError."""
+    """Returns the upstream request and an optional response filter. Raises ApiError."""
     outwards = OUTWARDS.get(path)
     if outwards is None:
         return message, None

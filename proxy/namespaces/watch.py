@@ -1,4 +1,4 @@
-"""Replies of the Watch service, in place."""
+"""Strips the proxy's namespace prefix from watch events, in place."""
 
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.proxy.namespaces.kv import strip_kvs
@@ -6,7 +6,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 
 
 def strip_watch(namespace: Namespace, response: WatchResponse) -> None:
-    """The events' keys; `prev_kv` too."""
+    """Strips each event's key, including that of `prev_kv`."""
     events = response.events
     if events:
         strip_kvs(namespace, [event.kv for event in events])

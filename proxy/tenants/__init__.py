@@ -1,7 +1,6 @@
-"""Tenants: callers that share a proxy and know nothing of each other.
+"""Multi-tenancy in the proxy: isolates clients in namespaces and enforces their limits.
 
-`namespaces_file.py` reads who they are, `tenants.py` finds a caller's, `tenant.py` says what it may do and counts it,
-`rate.py` and `usage.py` are the rules of its limits, `shares.py` makes them hold for all workers together,
-`tracking.py` follows what the cluster holds of it, `tokens.py` learns whose token a caller sends, and `service.py` puts
-them together.
+`namespaces_file.py` parses the configuration, `tenants.py` maps callers to tenants, and `tenant.py` admits calls.
+`rate.py` and `usage.py` implement limits, which `shared_usage.py` extends across workers. `tracking.py` measures
+storage, `tokens.py` maps tokens to users, and `service.py` connects the parts.
 """

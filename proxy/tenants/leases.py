@@ -1,7 +1,7 @@
-"""The leases of tenants with a lease limit.
+"""Enforces the proxy's per-tenant lease limit.
 
-The cluster does not record who granted a lease, and has no events for leases. So each worker counts the grants that it
-forwards, and asks the cluster about a lease when it may have expired.
+The cluster records no lease owners and emits no lease events. So each worker counts the grants that it forwards, and
+queries the cluster when a lease may have expired.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Lease:
     id: int
     check_at: float = math.inf
     is_confirmed: bool = False
-    """False while the grant may still be in flight: then it proves nothing that the cluster lacks the lease."""
+    """False while the grant may be in flight, when a missing lease does not imply expiry."""
 
 
 class TenantLeases:
@@ -56,7 +56,7 @@ class TenantLeases:
         return len(self._leases)
 
     def admits(self, limit: int) -> bool:
-        """Whether there is room for another lease. If not, the workers look for revoked ones."""
+        """Whether another lease is within the limit. If not, the workers check for revoked ones."""
         if self._counts.total() < limit:
             return True
         self._rejections.add(1)
@@ -108,7 +108,7 @@ class TenantLeases:
             self.on_ttl(lease, -1)
 
     def on_ttl(self, lease: Lease, ttl_s: int) -> None:
-        """The lease has so long to live; negative: it does not exist."""
+        """Records the remaining TTL, which is negative if the lease does not exist."""
         if self._leases.get(lease.id) is not lease:  # the ID was granted again meanwhile
             return
         del self._leases[lease.id]
@@ -118,7 +118,7 @@ class TenantLeases:
         self._publish()
 
     def to_check(self) -> list[Lease]:
-        """The leases to ask the cluster about in this round."""
+        """The leases to query in this round."""
         now, leases = self._now(), self._leases.values()
         due = [lease for lease in leases if lease.check_at <= now]
         if (rejections := self._rejections.total()) != self._rejections_seen:
@@ -131,7 +131,7 @@ class TenantLeases:
 
 
 class LeaseChecks:
-    """Asks the cluster about the leases of all tenants, in rounds. `call` uses the reader's account."""
+    """A poller for the leases of all tenants. `call` uses the reader account."""
 
     def __init__(
         self,
@@ -150,7 +150,7 @@ class LeaseChecks:
         self._timer = call_later(ROUND_S, self._round)
 
     def close(self) -> None:
-        """The proxy stops."""
+        """Stops polling."""
         self._timer.cancel()
         self._queue.clear()
 

@@ -1,6 +1,6 @@
-"""The namespaces file: which callers are which tenant, where a tenant's keys are, and how much it may use.
+"""Parses and validates the proxy's --namespaces-file, which defines each tenant's clients, namespace and limits.
 
-reader:                      # who the proxy is where it counts what tenants store; only with auth enabled
+reader:                      # the account that measures tenants' storage; only with authentication enabled
   user: counter
   password: secret
 tenants:
@@ -36,23 +36,23 @@ _UNITS: Final = {"b": 1} | {
     for power, prefix in enumerate("kmgt", 1)
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
 }
-"""A bare `64M` is not among them: it is decimal in Kubernetes, and binary in systemd."""
+"""A bare `64M` is rejected: it is decimal in Kubernetes but binary in systemd."""
 
 
 class NamespacesFileError(Exception):
-    """The file cannot be used; the text names file, line and field."""
+    """The namespaces file is invalid. The message names the file, line and field."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a tenant may use; None: as much as it likes."""
+    """A tenant's limits. None means unlimited."""
 
     requests_per_second: float | None = None
     watches: int | None = None
-    """At one time."""
+    """Concurrent watches."""
     keys: int | None = None
     bytes: int | None = None
-    """Of names, as the tenant knows them, and of values."""
+    """Total size of keys (without the namespace) and values."""
     leases: int | None = None
     write_bytes_per_second: int | None = None
     read_bytes_per_second: int | None = None
@@ -64,21 +64,21 @@ LIMIT_NAMES: Final = tuple(asdict(NO_LIMITS))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantEntry:
-    """One tenant of the file."""
+    """One tenant's configuration."""
 
     name: str
     namespace: bytes
     users: tuple[str, ...] = ()
     common_names: tuple[str, ...] = ()
     authorities: tuple[str, ...] = ()
-    """Lower case; without a port: for every port."""
+    """Lower case. An authority without a port matches any port."""
     default: bool = False
     limits: Limits = NO_LIMITS
 
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """A user who may read all namespaces."""
+    """The account that measures tenants' storage. It must be able to read all namespaces."""
 
     user: str
     password: str
@@ -86,14 +86,14 @@ class Reader:
 
 @dataclass(frozen=True, slots=True)
 class NamespacesFile:
-    """What the file says; checked."""
+    """The validated contents of the namespaces file."""
 
     tenants: tuple[TenantEntry, ...]
     reader: Reader | None = None
 
 
 def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
-    """Read the file's text; `path` is for the errors. Raises NamespacesFileError."""
+    """Parse and validate the file. `path` is used in errors. Raises NamespacesFileError."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
@@ -104,7 +104,7 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
         raise NamespacesFileError(f"{where}: invalid YAML: {error.problem or error.context}{hint}") from None
     except (yaml.YAMLError, UnicodeDecodeError) as error:
         raise NamespacesFileError(f"{path}: invalid YAML: {str(error).splitlines()[0]}") from None
-    except RecursionError:  # of the parser, after some hundred levels
+    except RecursionError:  # the parser overflows at a few hundred levels
         raise NamespacesFileError(f"{path}: invalid YAML: nested too deeply") from None
     if root is None:
         raise NamespacesFileError(f"{path}: the file is empty")
@@ -112,14 +112,14 @@ def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
 
 
 def _text_of(node: yaml.Node) -> str:
-    """A node as messages show it."""
+    """Describes a node for error messages."""
     if isinstance(node, yaml.ScalarNode):
         return f'"{node.value}"' if len(node.value) <= 40 else f'"{node.value[:40]}…"'
     return "a list" if isinstance(node, yaml.SequenceNode) else "a mapping"
 
 
 def _unquoted(node: yaml.Node) -> yaml.Node:
-    """A number in quotes, as templates write it, as that number."""
+    """Converts a quoted number, as templates produce, to a number."""
     if isinstance(node, yaml.ScalarNode) and re.fullmatch(r"(0|[1-9][0-9]*)(\.[0-9]+)?", node.value):
         tag = "float" if "." in node.value else "int"
         return yaml.ScalarNode(f"tag:yaml.org,2002:{tag}", node.value, node.start_mark, node.end_mark)
@@ -127,7 +127,7 @@ def _unquoted(node: yaml.Node) -> yaml.Node:
 
 
 class _File:
-    """Reads the nodes of one file, and knows for errors where they stand."""
+    """A reader of YAML nodes that reports errors with their position."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -212,7 +212,7 @@ class _File:
     def _check_overlap(self, nodes: list[yaml.Node], tenants: list[TenantEntry]) -> None:
         order = sorted(range(len(tenants)), key=lambda index: tenants[index].namespace)
         for before, after in itertools.pairwise(order):
-            # In byte order a prefix of any later namespace is one of its next.
+            # In sorted order, a prefix of any later namespace is also a prefix of the next one.
             if tenants[after].namespace.startswith(tenants[before].namespace):
                 later, earlier = max(before, after), min(before, after)
                 text = (
@@ -256,13 +256,13 @@ class _File:
         return list(node.value)
 
     def _scalars(self, node: yaml.Node, tags: tuple[str, ...]) -> Iterator[Any]:
-        """The value of a scalar of one of these YAML types; nothing for another."""
+        """Yields the scalar's value if it has one of these YAML tags."""
         if isinstance(node, yaml.ScalarNode) and node.tag.removeprefix("tag:yaml.org,2002:") in tags:
             loader = yaml.SafeLoader("")
             try:
                 value = loader.construct_object(node)
                 if isinstance(value, str):
-                    value.encode()  # half of a surrogate pair is no character
+                    value.encode()  # rejects unpaired surrogates
                 yield value
             except (yaml.YAMLError, ValueError):
                 return

@@ -1,4 +1,4 @@
-"""Rate limits for requests and bytes: a second's worth may come at once."""
+"""Per-tenant rate limits for requests and bytes, with a burst of one second."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _NEVER_NS: Final = (1 << 63) - 1
 
 
 class TokenBucket:
-    """Filled with `rate` tokens a second, and holds at most a second's worth, but at least one.
+    """A token bucket that gains `rate` tokens per second and holds one second's worth, but at least one.
 
-    A refused request takes nothing, so a tenant that asks too often still gets its rate.
+    Rejected requests take no token, so a tenant over its limit still gets its full rate.
     """
 
     __slots__ = ("_at", "_level", "capacity", "rate")
@@ -26,13 +26,13 @@ class TokenBucket:
         self._at = now
 
     def set_rate(self, rate: float) -> None:
-        """From now on; what is in the bucket stays, as far as it fits."""
+        """Changes the rate, keeping existing tokens up to the new capacity."""
         self.rate = rate
         self.capacity = max(rate, 1.0)
         self._level = min(self._level, self.capacity)
 
     def take(self, now: float) -> bool:
-        """Whether one more request may go on at `now` (seconds of any clock that does not go back)."""
+        """Takes a token if one is available at monotonic time `now`."""
         level = self._level + (now - self._at) * self.rate
         if level > self.capacity:
             level = self.capacity
@@ -44,7 +44,7 @@ class TokenBucket:
         return True
 
     def spend(self, tokens: float) -> None:
-        """Others took these from the same allowance; the level may fall below nothing, by at most a second's worth."""
+        """Deducts tokens that other workers used. The debt is capped at one second's worth."""
         self._level = max(self._level - tokens, -self.capacity)
 
 

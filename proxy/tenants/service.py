@@ -1,4 +1,4 @@
-"""The tenants of one worker: the file, its reloading, and the calls that need more than a rewriting."""
+"""Connects multi-tenancy to a proxy worker: loads the namespaces file, intercepts Authenticate and LeaseRevoke."""
 
 from __future__ import annotations
 
@@ -38,8 +38,7 @@ MOST_FILE_BYTES: Final = 16 << 20
 
 
 def read_namespaces_file(path: str, *, knows_certificates: bool) -> NamespacesFile:
-    """`knows_certificates`: clients must show certificates, so that these can say who they are. Raises
-    NamespacesFileError, whose text names the file and what is wrong with it."""
+    """Raises NamespacesFileError. `knows_certificates` means that clients must present a certificate."""
     try:
         with Path(path).open("rb") as opened:
             text = opened.read(MOST_FILE_BYTES + 1)
@@ -55,7 +54,7 @@ def read_namespaces_file(path: str, *, knows_certificates: bool) -> NamespacesFi
 
 
 class TenantService:
-    """Serves Authenticate, and watches over LeaseRevoke; `reload` reads the file again."""
+    """One worker's tenancy service: serves Authenticate, guards LeaseRevoke and reloads the namespaces file."""
 
     def __init__(
         self,
@@ -94,7 +93,7 @@ class TenantService:
         return {}
 
     def reload(self) -> None:
-        """Read the file again; one that cannot be used changes nothing."""
+        """Reload the file. An invalid file leaves the configuration unchanged."""
         try:
             file = read_namespaces_file(self._path, knows_certificates=self._knows_certificates)
         except NamespacesFileError as error:
@@ -106,14 +105,14 @@ class TenantService:
         self._logger.info("reloaded the namespaces file", path=self._path, tenants=len(file.tenants))
 
     def stop(self) -> None:
-        """The proxy stops."""
+        """Shut down the service."""
         for tenant in self._tenants.all:
             tenant.end_waiting(errors.STOPPED)
         self._lease_checks.close()
         self._tracking.close()
 
     def figures(self) -> dict[str, Any]:
-        """What is published of each tenant. What the cluster holds is told by one worker: all of them know it."""
+        """Per-tenant metrics. Every worker tracks the same storage usage, so only one reports it."""
         tenants = list(self._tenants.all)
         figures: dict[str, Any] = {
             "kvorum_grpc_proxy_tenant_requests_total": [[[tenant.name], tenant.requests] for tenant in tenants],
@@ -134,7 +133,7 @@ class TenantService:
         return figures
 
     def guard_revoke(self, revoke: UnaryHandler) -> UnaryHandler:
-        """LeaseRevoke for tenants: a lease goes with all its keys, so it must hold none of somebody else's."""
+        """Wraps LeaseRevoke to deny revoking a lease that has keys outside the tenant's namespace."""
 
         def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
             try:
@@ -142,7 +141,7 @@ class TenantService:
                 tenant, namespace = caller.tenant, caller.namespace
                 assert tenant is not None
                 assert namespace is not None
-                tenant.take_token()  # for the look at its keys; the call itself is counted as any other
+                tenant.take_token()  # for the key lookup; the revoke itself is charged separately
                 lease_id = LeaseRevokeRequest.FromString(message).ID
             except ApiError as error:
                 connection.fail(stream_id, *error.status)

@@ -1,8 +1,8 @@
-"""What the workers of one proxy have used of each tenant's limits, in memory that they share.
+"""Per-tenant usage counters in shared memory, so that limits apply across all proxy workers.
 
-A file in the proxy's run directory, mapped by all workers: for each tenant a row with its tag, then the `Field`s of
-each worker. A worker writes its own numbers only and reads those of the others, so nothing needs a lock but the claim
-of a row. A limit holds for all workers together; what two admit in the same microsecond may pass it.
+All workers map a file in the run directory. Each tenant has a row: its tag, then each worker's `Field`s. A worker
+writes only its own counters, so only claiming a row needs a lock. Two workers that admit calls in the same microsecond
+may exceed a limit.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from enum import IntEnum
 from typing import Final, Protocol
 
 ROWS: Final = 16384
-"""More than tenants of a file (`MOST_TENANTS`), since rows of tenants that are gone stay."""
+"""Exceeds `MOST_TENANTS`, because the rows of removed tenants are not reused."""
 
 _TAG_BYTES: Final = 8
 
 
 class Field(IntEnum):
-    """The numbers of one worker in a row."""
+    """The counters of one worker in a row."""
 
     REQUESTS = 0
     WATCHES = 1
@@ -55,27 +55,27 @@ class Column:
 
 
 class UsageRow(Protocol):
-    """One tenant's row, as a worker sees it."""
+    """A worker's view of one tenant's counters."""
 
     @property
     def watches(self) -> int:
-        """Of all workers together."""
+        """Open watches across all workers."""
 
     def add_request(self) -> None:
-        """This worker admitted one more."""
+        """Counts a request that this worker admitted."""
 
     def take_others(self) -> int:
         """How many requests other workers admitted since the last call."""
 
     def add_watches(self, count: int) -> None:
-        """This worker has so many more, or fewer."""
+        """Adjusts this worker's watch count."""
 
     def column(self, field: Field) -> Column:
-        """Another of the fields; it has one user per worker."""
+        """Access to another field, which must have a single user per worker."""
 
 
 class LocalRow:
-    """The row of a worker that is alone."""
+    """The `UsageRow` of a single-worker proxy."""
 
     __slots__ = ("watches",)
 
@@ -83,7 +83,7 @@ class LocalRow:
         self.watches = 0
 
     def add_request(self) -> None:
-        """Nobody else needs to know."""
+        """There is no other worker to inform."""
 
     def take_others(self) -> int:
         return 0
@@ -96,10 +96,10 @@ class LocalRow:
 
 
 class SharedUsage:
-    """The rows of all tenants; worker `index` of `count`."""
+    """The shared table of all tenants' rows, opened by worker `index` of `count`."""
 
     def __init__(self, path: str, index: int, count: int) -> None:
-        """Opens the file, and makes it when it is not there. Raises OSError."""
+        """Opens or creates the file. Raises OSError."""
         self._index = index
         self._count = count
         self._row_words = 1 + len(Field) * count
@@ -110,7 +110,7 @@ class SharedUsage:
             os.ftruncate(self._fd, size_bytes)
             self._map = mmap.mmap(self._fd, size_bytes)
             self._words = memoryview(self._map).cast("q")
-            # Whoever had this worker's place before is gone, and its watches with it.
+            # The watches of this worker's predecessor died with it.
             for row in range(0, ROWS * self._row_words, self._row_words):
                 if self._words[row]:
                     self._words[row + 1 + len(Field) * index + Field.WATCHES] = 0
@@ -118,13 +118,13 @@ class SharedUsage:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
 
     def close(self) -> None:
-        """Rows may not be used any more."""
+        """Unmaps the table, which invalidates its rows."""
         self._words.release()
         self._map.close()
         os.close(self._fd)
 
     def row(self, name: str) -> SharedRow:
-        """The row of the tenant of that name, claimed when there is none."""
+        """Finds or claims the tenant's row."""
         tag = (
             int.from_bytes(
                 hashlib.sha256(name.encode("utf-8", "surrogatepass")).digest()[:_TAG_BYTES], "little", signed=True
@@ -145,7 +145,7 @@ class SharedUsage:
 
 
 class SharedRow:
-    """A row in the shared memory: the fields of each worker in turn."""
+    """A `UsageRow` in shared memory, with the workers' fields stored consecutively."""
 
     __slots__ = ("_of_all", "_others", "_own", "_seen", "_watches", "_words")
 

@@ -1,4 +1,4 @@
-"""One tenant: what it may call, what it uses, and how its calls go through its namespace."""
+"""Admission control for one proxy tenant: allowed methods, rate limits, quotas and namespace rewriting."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
 
 OPEN: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
-"""What everybody may call, also who is no tenant."""
+"""Methods open to all clients, including those without a tenant."""
 
 ALLOWED: Final = frozenset(
     {
@@ -40,23 +40,23 @@ ALLOWED: Final = frozenset(
         paths.WATCH,
         paths.LEASE_GRANT,
         paths.KEEP_ALIVE,
-        paths.LEASE_REVOKE,  # of leases that hold no key of others
+        paths.LEASE_REVOKE,  # only leases without keys outside the namespace
         paths.MEMBER_LIST,
         paths.STATUS,
-        ALARM,  # to see them
+        ALARM,  # listing only
         paths.AUTH_STATUS,
     }
 ) - {paths.ROLE_GET, paths.ROLE_GRANT_PERMISSION, paths.ROLE_REVOKE_PERMISSION}
-"""What a tenant may call. The rest reads or changes what belongs to all: Compact, members, users and roles, the whole
-store, defragmentation, the lists of all leases."""
+"""Methods that tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
+whole-store operations, defragmentation and listing leases."""
 
 MOST_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
-"""Of one tenant's calls that wait for a look at its usage; each counts with its message and the overhead. Beyond that
-calls end by the figures at hand."""
+"""Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
+are decided on the current counts."""
 
 READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN})
-"""What `read_bytes_per_second` rejects, if the reply may hold keys."""
+"""Methods subject to `read_bytes_per_second`, if the response may contain keys."""
 
 UNKNOWN_VALUE_BYTES: Final = 3 << 19
 """What `ignore_value` is charged while the stored sizes are unknown: a member's default request limit."""
@@ -87,11 +87,11 @@ _GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
     paths.CAMPAIGN: _growth_of_campaign,
     paths.PROCLAIM: _growth_of_proclaim,
 }
-"""What the calls that store something add, by path."""
+"""Computes the storage growth of a write, by gRPC path."""
 
 
 def _written_bytes(request: Any, usage: Usage | None) -> int:
-    """What a request adds to the history; of a transaction the larger branch. Deletes are free."""
+    """Bytes that a request adds to the history; for a transaction, the larger branch. Deletes are free."""
     if isinstance(request, TxnRequest):
         return max(
             sum(
@@ -122,7 +122,7 @@ def _reporting_lease(
 
 
 class Tenant:
-    """What one worker knows of a tenant. `now` is a clock in seconds that does not go back."""
+    """One worker's state for a tenant. `now` returns monotonic seconds."""
 
     def __init__(self, entry: TenantEntry, now: Callable[[], float], share: UsageRow | None = None) -> None:
         self._now = now
@@ -131,7 +131,7 @@ class Tenant:
         self.namespace = Namespace(entry.namespace)
         self.limits = entry.limits
         self.usage: Usage | None = None
-        """Kept where keys, bytes or the write rate are limited."""
+        """Tracked only if keys, bytes or the write rate are limited."""
         self._bucket: TokenBucket | None = None
         self.written = ByteRate(self._share.column(Field.WRITES_PAID_AT), now)
         self.read = ByteRate(self._share.column(Field.READS_PAID_AT), now)
@@ -139,19 +139,19 @@ class Tenant:
         self.watches = 0
         """Open now, in this worker."""
         self.streams: dict[object, Callable[[Status], None]] = {}
-        """What goes on beyond its call's admission, and how it is ended when the tenant is not the same any more."""
+        """Open streams, with callbacks that close them if the tenant is removed or changed."""
         self.requests = 0
         self.refused = dict.fromkeys(LIMIT_NAMES, 0)
-        """Calls that a limit refused, by its name in the file."""
+        """Rejected calls, by limit name."""
         self._waiting: list[Retry] = []
         self._waiting_bytes = 0
-        self._look: bool | None = None  # what the look found, while the calls that waited for it are made again
+        self._look: bool | None = None  # the result of the refresh, while its waiting calls are retried
         self.on_waiting: Callable[[Tenant], None] | None = None
-        """Told when calls begin to wait for the usage: it has to be looked at, then `resume` called."""
+        """Called when calls start to wait. It must refresh the usage and then call `resume`."""
         self.update(entry)
 
     def update(self, entry: TenantEntry) -> None:
-        """The file says this of it now."""
+        """Applies a new configuration."""
         assert entry.name == self.name
         self.limits = entry.limits
         self.written.set_limit(entry.limits.write_bytes_per_second)
@@ -174,9 +174,9 @@ class Tenant:
             self.usage = Usage(len(entry.namespace))
 
     def enter(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
-        """A call of this tenant: (the request for the server, what its replies go through, or None).
+        """Admits a call. Returns the upstream request and an optional response filter.
 
-        Raises ApiError for what it may not do, and Later when its usage has to be looked at first.
+        Raises ApiError if the call is denied, and AdmissionPending if the usage must be refreshed first.
         """
         if self._look is None:
             self.count_request(path)
@@ -237,7 +237,7 @@ class Tenant:
         return message, None
 
     def count_request(self, path: str) -> None:
-        """One more call. Raises ApiError when it may not be made, or not now."""
+        """Counts a call. Raises ApiError if it is forbidden or over the rate limit."""
         self.requests += 1
         if path not in ALLOWED:
             text = f'tenant "{self.name}" may not call {path}: it concerns the whole cluster'
@@ -245,7 +245,7 @@ class Tenant:
         self.take_token()
 
     def take_token(self) -> None:
-        """Something costs as much as a call. Raises ApiError when that is too much now."""
+        """Charges one request to the rate limit. Raises ApiError if it is exceeded."""
         bucket = self._bucket
         if bucket is None:
             return
@@ -265,7 +265,7 @@ class Tenant:
     # Watches.
 
     def open_watch(self) -> None:
-        """One more watch. Raises ApiError when there are as many as there may be."""
+        """Counts a new watch. Raises ApiError at the limit."""
         most = self.limits.watches
         if most is not None and self._share.watches >= most:
             raise self._over("watches", most)
@@ -273,12 +273,12 @@ class Tenant:
         self._share.add_watches(1)
 
     def close_watches(self, count: int) -> None:
-        """So many have ended."""
+        """Deducts closed watches."""
         self.watches -= count
         self._share.add_watches(-count)
 
     def end_streams(self, status: Status) -> None:
-        """What goes on for the tenant ends."""
+        """Closes all of the tenant's streams."""
         for end in list(self.streams.values()):
             end(status)
 
@@ -296,7 +296,7 @@ class Tenant:
             return
         if is_final:
             raise self._over(limit, getattr(self.limits, limit))
-        # What others deleted a moment ago may not be counted yet: a limit refuses nothing on old figures.
+        # Recent deletes may not be counted yet, so refresh before rejecting.
         raise AdmissionPending(self._join)
 
     def _join(self, retry: Retry, size_bytes: int) -> None:
@@ -306,14 +306,13 @@ class Tenant:
             self.on_waiting(self)
 
     def take_waiting(self) -> list[Retry]:
-        """The calls that wait for a look at the usage that begins now."""
+        """Takes the waiting calls, for a refresh that starts now."""
         waiting, self._waiting = self._waiting, []
         self._waiting_bytes = 0
         return waiting
 
     def resume(self, waiting: list[Retry], *, found: bool) -> None:
-        """The usage has been looked at since these calls came: they go on, or end. `found`: the figures are what the
-        cluster held when the look began, or newer."""
+        """Retries or fails calls after a refresh. `found` means that the usage is current as of the refresh's start."""
         self._look = found
         try:
             for retry in waiting:
@@ -322,13 +321,13 @@ class Tenant:
             self._look = None
 
     def end_waiting(self, status: Status) -> None:
-        """The tenant is gone, or the proxy stops."""
+        """Fails waiting calls when the tenant is removed or the proxy stops."""
         for retry in self.take_waiting():
             retry(status)
 
 
 class LeaseFilter(ResponseFilter):
-    """Reports the status code of a grant or a revoke."""
+    """A response filter that reports the status code of a lease grant or revoke."""
 
     __slots__ = ("_on_end",)
 
@@ -341,7 +340,7 @@ class LeaseFilter(ResponseFilter):
 
 
 class UsageFilter(ResponseFilter):
-    """The passage of a write that counts against a limit."""
+    """The response filter for a write that counts against a storage limit."""
 
     __slots__ = ("_growth", "_now", "_revision", "_usage")
 
@@ -356,7 +355,7 @@ class UsageFilter(ResponseFilter):
 
     def reply(self, message: bytes) -> bytes:
         try:
-            # All replies begin with their header, and that is all that this message type has.
+            # Every response starts with a header, which is this message type's only field.
             self._revision = CompactionResponse.FromString(message).header.revision
         except DecodeError:
             self._revision = None
@@ -372,7 +371,7 @@ class UsageFilter(ResponseFilter):
 
 
 def _check_alarm(message: bytes) -> None:
-    """To see alarms is allowed, to raise or disarm them is not."""
+    """Tenants may list alarms, but not raise or disarm them."""
     try:
         request = AlarmRequest.FromString(message)
     except DecodeError as error:

@@ -1,4 +1,4 @@
-"""All tenants of a worker: which of them a caller is."""
+"""Maps proxy clients to tenants by user, certificate or :authority header."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from kvorum.proxy.tenants.tenant import Tenant
 
 
 class Tenants:
-    """The tenants of the namespaces file, and what they have used so far."""
+    """One worker's registry of tenants and their usage."""
 
     def __init__(self, now: Callable[[], float], shares: SharedUsage | None = None) -> None:
-        """`shares`: what other workers use; None for a worker that is alone."""
+        """`shares` holds the other workers' usage; None with a single worker."""
         self._now = now
         self._shares = shares
         self._by_name: dict[str, Tenant] = {}
@@ -25,7 +25,7 @@ class Tenants:
         self.reader: Reader | None = None
 
     def apply(self, file: NamespacesFile) -> None:
-        """From now on the file says this. Tenants whose name it still has go on with what they have used."""
+        """Applies a new configuration. Tenants that keep their name keep their usage."""
         before = self._by_name
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
@@ -54,20 +54,20 @@ class Tenants:
 
     @property
     def knows_users(self) -> bool:
-        """Whether it matters whose token a caller sends."""
+        """Whether any tenant is identified by user."""
         return bool(self._by_user)
 
     @property
     def users(self) -> Iterable[str]:
-        """Those that the file names."""
+        """The users that the file names."""
         return self._by_user.keys()
 
     def of_user(self, user: str) -> Tenant | None:
-        """Whose the user is, by the file; the default is not meant."""
+        """The tenant that lists this user, ignoring the default tenant."""
         return self._by_user.get(user)
 
     def find(self, user: str | None, common_name: str | None, authority: str) -> Tenant | None:
-        """Who calls: by the user, else by the certificate's common name, else by the authority, else the default."""
+        """Matches by user, then certificate common name, then authority, then falls back to the default tenant."""
         tenant = None
         if user is not None:
             tenant = self._by_user.get(user)

@@ -1,10 +1,9 @@
-"""Whose token a caller sends.
+"""Resolves auth tokens to users, so that the proxy can select a tenant.
 
-A token says nothing for sure to whoever is not the cluster. It is known once the cluster has given it out through
-this process, or, if it is a JSON web token, once the cluster has answered a call that was made with it and that only
-the user it names may make: that the claims can be read proves nothing. Any other token was perhaps given out through
-another worker or proxy. It is tried: who may not look at root has no role root, and of the users of the file may look
-at one only, at himself. A token that the cluster does not take is refused as the cluster does.
+Only the cluster can validate a token. A token issued through this worker is already known. A JWT's claims are trusted
+once the cluster accepts the token for a call that only the named user may make. Other tokens may come from another
+worker or proxy, and are probed: a token that cannot get the user root lacks the root role, so the only user that it can
+get is its own. An invalid token is rejected with the cluster's error.
 """
 
 from __future__ import annotations
@@ -29,19 +28,18 @@ from kvorum.wire.calls import Fields
 
 MOST_TOKENS: Final = 65536
 MOST_TRIED: Final = 256
-"""Users that a token is tried with. With more of them in the file, tokens that came another way are refused as
-expired ones are, and clients log in again."""
+"""Maximum users to probe. If the file has more, unknown tokens are rejected as expired and clients log in again."""
 
 ROOT: Final = "root"
 STRANGER: Final = ""
-"""The user of a token that is none of the file's users'."""
+"""Stands for any user that the file does not list."""
 
 MOST_CHECKS: Final = 256
-"""Tokens that are being checked."""
+"""Maximum concurrent token checks."""
 
 MOST_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
-"""Of calls that wait for the checks; each counts with its message and the overhead."""
+"""Bounds the calls that wait for checks, each counted as its message plus the overhead."""
 
 CHECK_TIMEOUT_S: Final = 5.0
 MOST_TOKEN_CHARACTERS: Final = 8192
@@ -71,7 +69,7 @@ def named_user(token: str) -> str | None:
 
 
 class Tokens:
-    """The tokens that are known, and those that are being checked."""
+    """A token-to-user cache, with the checks in flight."""
 
     def __init__(self, upstream: UnaryTransport) -> None:
         self._upstream = upstream
@@ -80,7 +78,7 @@ class Tokens:
         self._waiting_bytes = 0
 
     def learn(self, token: str, user: str) -> None:
-        """The cluster gave the user this token."""
+        """Records a token that the cluster issued to the user."""
         self._users[token] = user
         self._users.move_to_end(token)
         if len(self._users) > MOST_TOKENS:
@@ -93,17 +91,17 @@ class Tokens:
         return user
 
     def forget_strangers(self) -> None:
-        """The file may know more users now."""
+        """Drops tokens of unlisted users, whom a reloaded file may now list."""
         for token in [token for token, user in self._users.items() if user == STRANGER]:
             del self._users[token]
 
     def check(self, token: str, user: str, metadata: Fields, retry: Retry, size_bytes: int) -> None:
-        """Ask the cluster whether the token is this user's; `retry` is called when that is known, or fails."""
+        """Verify with the cluster that the token belongs to this user, then call `retry`."""
         if self._is_first(token, retry, size_bytes):
             _Check(self, token, (user,), metadata).begin()
 
     def find(self, token: str, users: Iterable[str], metadata: Fields, retry: Retry, size_bytes: int) -> None:
-        """Ask the cluster which of these users has the token, if any of them; `retry` as with `check`."""
+        """Find which of these users owns the token, if any, then call `retry`."""
         tried = (ROOT, *itertools.islice(users, MOST_TRIED + 1))
         if len(tried) > MOST_TRIED + 1:
             retry(errors.INVALID_AUTH_TOKEN)
@@ -111,7 +109,7 @@ class Tokens:
             _Check(self, token, tried, metadata).begin()
 
     def _is_first(self, token: str, retry: Retry, size_bytes: int) -> bool:
-        """Whether the token has to be checked now. If not, `retry` is told by the check under way, or it is now."""
+        """Whether to start a check. Otherwise `retry` joins the check in flight or is called immediately."""
         waiting = self._checks.get(token)
         size_bytes += WAITING_OVERHEAD_BYTES
         if self._waiting_bytes + size_bytes > MOST_WAITING_BYTES or (
@@ -127,11 +125,11 @@ class Tokens:
         return True
 
     def ask(self, path: str, request: Any, done: Callable[[int, str, bytes], None], metadata: Fields) -> None:
-        """A call with the token that is checked."""
+        """Makes a call with the token being checked."""
         self._upstream.call(path, request.SerializeToString(), done, metadata, CHECK_TIMEOUT_S)
 
     def end_check(self, token: str, status: Status | None) -> None:
-        """It is known whose the token is, or why not."""
+        """Completes a check, with an error status if it failed."""
         waiting = self._checks.pop(token)
         self._waiting_bytes -= sum([size_bytes for _, size_bytes in waiting])
         for retry, _ in waiting:
@@ -139,8 +137,8 @@ class Tokens:
 
 
 class _Check:
-    """Of one token: the users are tried in turn. Where the first of several is root, the token must not be able to see
-    it: then it can see its own user alone."""
+    """The check of one token, which probes users in order. If root is the first of several, access to it must be
+    denied: only then is the token limited to its own user."""
 
     def __init__(self, tokens: Tokens, token: str, users: tuple[str, ...], metadata: Fields) -> None:
         self._tokens = tokens
@@ -153,8 +151,8 @@ class _Check:
         self._tokens.ask(AUTH_STATUS, AuthStatusRequest(), self._on_status, self._metadata)
 
     def _on_status(self, code: int, _text: str, reply: bytes) -> None:
-        # While authentication is off a member takes any token for none: then an answer would prove nothing. Before
-        # 3.7 only root may ask this while it is on.
+        # With authentication disabled, members ignore tokens, so success would prove nothing. With it enabled, only
+        # root may call AuthStatus before 3.7.
         if code == Code.PERMISSION_DENIED or (code == 0 and _is_enabled(reply)):
             self._try_next()
         else:
@@ -171,7 +169,7 @@ class _Check:
                 self._tokens.learn(self._token, self._users[self._tried])
                 self._end(None)
             else:
-                self._end(errors.INVALID_AUTH_TOKEN)  # it sees everybody
+                self._end(errors.INVALID_AUTH_TOKEN)  # it can get any user
         elif code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
             self._end(NOT_CHECKED)
         elif status == errors.AUTH_OLD_REVISION:

@@ -1,13 +1,12 @@
-"""Follows what the cluster holds of the tenants whose keys or bytes are limited.
+"""Tracks the storage usage of proxy tenants that have a key or byte limit, by list and watch.
 
-Each such namespace is read once, in pages at one revision, and watched from there on; all watches share one stream.
-What is lost with an endpoint is taken up again where it stopped, and read anew when that was compacted meanwhile, or
-when the cluster was restored to an earlier state: a watch of a revision that it has not reached again would be silent.
+Each namespace is listed in pages at one revision, then watched; all watches share one stream. After a failover a watch
+resumes. The namespace is re-listed after a compaction, or after a restore, since a watch on a future revision would
+miss events.
 
-A *look* is what calls wait for that do not fit by the figures at hand: a linearizable read says which revision the
-cluster has, and the look ends when everything up to it is counted. So no call is refused for what had been deleted
-before it came, whichever proxy deleted it. Looks cost one read and one progress request each, and one serves all calls
-that came before it.
+A call that exceeds a limit waits for a *refresh*: a linearizable read gets the current revision, and the refresh
+completes when all events up to it are counted. So no call is rejected because of keys that were already deleted through
+any proxy. A refresh costs one read and one progress request, and serves all earlier calls.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from kvorum.wire.calls import Fields, UnaryDone
 FIRST_PAGE_KEYS: Final = 16
 MOST_PAGE_KEYS: Final = 4096
 PAGE_BYTES: Final = 512 << 10
-"""Pages grow while they are smaller than this, so that neither many keys nor large values make one huge."""
+"""The page limit grows while pages are smaller than this, which suits both many keys and large values."""
 
 CALL_TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 0.5
@@ -54,11 +53,11 @@ TICK_S: Final = 1.0
 PROGRESS_S: Final = 0.05
 LOOK_PAUSE_S: Final = 0.02
 LOOK_S: Final = 5.0
-"""A look that takes longer ends with the figures at hand."""
+"""Timeout of a refresh, after which the current counts are used."""
 
 
 class UsageTracker:
-    """The usage of all limited tenants, in one worker."""
+    """One worker's tracker for the usage of all limited tenants."""
 
     def __init__(
         self, upstream: BasicTransport, *, call_later: CallLater, now: Callable[[], float], logger: Logger
@@ -77,11 +76,11 @@ class UsageTracker:
         self._timer: Timer | None = None
         self._reopening: Timer | None = None
         self._resuming: list[UsageWatch] | None = None
-        """Whose watches go on when the cluster has said which revision it has."""
+        """Watches that resume once the cluster's revision is known."""
         self._closed = False
 
     def follow(self, tenants: Iterable[Tenant], reader: Reader | None) -> None:
-        """Follow the limited ones of these, and no others."""
+        """Track exactly those of these tenants that have limits."""
         if reader != self._reader:
             self._reader, self._token = reader, None
         wanted = {tenant: tenant.usage for tenant in tenants if tenant.usage is not None}
@@ -103,7 +102,7 @@ class UsageTracker:
             retry(None)
 
     def close(self) -> None:
-        """The proxy stops."""
+        """Stop tracking."""
         self._closed = True
         for follower in self._by_tenant.values():
             for retry in follower.stop():
@@ -117,7 +116,7 @@ class UsageTracker:
             self._stream.cancel()
 
     def move(self) -> None:
-        """Another endpoint is in use: the stream must not stay at one that may stand still."""
+        """Move the stream to the new active endpoint, since the old one may hang."""
         if self._stream is not None:
             self._stream.cancel()
 
@@ -126,10 +125,10 @@ class UsageTracker:
         """Whether the usage of every limited tenant is known."""
         return all(follower.usage.revision is not None for follower in self._by_tenant.values())
 
-    # For the followers.
+    # Used by `UsageWatch`.
 
     def call(self, path: str, message: bytes, done: UnaryDone, *, repeated: bool = False) -> None:
-        """A unary call as the reader; a token that is not taken is replaced once."""
+        """Make a unary call with the reader account. A rejected token is renewed once."""
         if self._reader is not None and self._token is None:
             self._authenticate(lambda: self.call(path, message, done, repeated=repeated))
             return
@@ -149,7 +148,7 @@ class UsageTracker:
         self._upstream.call(path, message, on_done, token or (), CALL_TIMEOUT_S)
 
     def send(self, request: WatchRequest) -> None:
-        """On the shared stream, which is opened when it is not there."""
+        """Send on the shared stream, opening it if necessary."""
         if self._closed or self._reopening is not None:
             return
         if self._stream is None:
@@ -161,14 +160,14 @@ class UsageTracker:
             self._stream.send(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
     def start_again(self) -> None:
-        """The stream serves nobody any more: another token, another member."""
+        """Replace the stream, for a new token or member."""
         if self._stream is not None:
             stream, self._stream = self._stream, None
             stream.cancel()
         self._token = None
         self.on_stream_end()
 
-    # What comes.
+    # Responses.
 
     def on_reply(self, message: bytes) -> None:
         try:
@@ -185,14 +184,14 @@ class UsageTracker:
         if found is not None:
             found.on_reply(response)
         elif response.watch_id == -1:
-            # A create was refused, and the reply does not say whose.
+            # A create was rejected, and the response does not identify it.
             self.logger.warn("cannot watch the storage usage of tenants", reason=response.cancel_reason)
             self.start_again()
         elif not response.canceled:
             self.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=response.watch_id)))
 
     def on_stream_end(self) -> None:
-        """The stream is lost; another follows in a while."""
+        """Schedule a replacement for the lost stream."""
         self._stream = self._resuming = None
         for follower in self._followers.values():
             follower.usage.is_followed = False
@@ -207,7 +206,7 @@ class UsageTracker:
             known[0].ask_revision(partial(self._resume, known))
 
     def _resume(self, followers: list[UsageWatch], code: int, _text: str, reply: RangeResponse) -> None:
-        """What the cluster's revision is now is known, or is to be asked again."""
+        """Resume watches with the cluster's current revision, or retry the query."""
         if self._resuming is not followers:
             return
         self._resuming = None
@@ -234,7 +233,7 @@ class UsageTracker:
             self.ask_progress()
 
     def _authenticate(self, then: Callable[[], None]) -> None:
-        """Learn a token, and go on whether or not there is one: what comes of it says so."""
+        """Get a token, then continue even on failure: the next call reports the error."""
         self._unauthenticated.append(then)
         if len(self._unauthenticated) > 1:
             return
@@ -263,7 +262,7 @@ class UsageTracker:
 
 
 class UsageWatch:
-    """Follows one tenant."""
+    """The list-and-watch loop for one tenant's namespace."""
 
     def __init__(self, tracking: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
         self._tracking = tracking
@@ -272,12 +271,12 @@ class UsageWatch:
         self.usage = usage
         self.watch_id = watch_id
         self._stopped = False
-        self._looking: list[Retry] | None = None  # the calls that wait for this look
+        self._looking: list[Retry] | None = None  # the calls that wait for this refresh
         self._pausing = False
         self._target: int | None = None
 
     def stop(self) -> list[Retry]:
-        """The tenant is not followed any more; the calls that waited for it."""
+        """Stop tracking the tenant and return its waiting calls."""
         self._stopped = True
         if self.usage.is_followed:
             self._tracking.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))
@@ -329,7 +328,7 @@ class UsageWatch:
     # Watching.
 
     def watch(self) -> None:
-        """Ask for what comes after what is known."""
+        """Watch from the revision after the last one counted."""
         if self._stopped or self.usage.revision is None:
             return
         create = WatchCreateRequest(
@@ -342,12 +341,12 @@ class UsageWatch:
         self._tracking.send(WatchRequest(create_request=create))
 
     def ask_revision(self, done: Callable[[int, str, RangeResponse], None]) -> None:
-        """Ask which revision the cluster has, at the least."""
+        """Query a lower bound of the cluster's revision."""
         request = RangeRequest(key=self._range[0], range_end=self._range[1], count_only=True, limit=1)
         self._tracking.call(RANGE, request.SerializeToString(), read_as(RangeResponse, done))
 
     def resume(self, revision: int) -> None:
-        """Go on after the stream was lost; the cluster has this revision, or had it a moment ago."""
+        """Resume after a lost stream, given a recent revision of the cluster."""
         if self._stopped or self.usage.revision is None:
             return
         if revision < self.usage.revision:
@@ -374,7 +373,7 @@ class UsageWatch:
             self.usage.is_followed = True
         events = response.events
         if events:
-            # Of a reply from history the header is ahead of the events; of a fragment the revision is not whole.
+            # In a historical response the header is ahead of the events; a fragment's last revision is incomplete.
             revision = 0 if response.fragment else events[-1].kv.mod_revision
             self.usage.on_events(events, revision)
             self._check_look()
@@ -382,15 +381,15 @@ class UsageWatch:
             self.on_progress(response.header.revision)
 
     def on_progress(self, revision: int) -> None:
-        """Everything up to `revision` has come, if the watch was there when that was said."""
+        """Handle a progress response, which applies only if the watch existed when it was sent."""
         if self.usage.is_followed:
             self.usage.on_progress(revision)
             self._check_look()
 
-    # Looks.
+    # Refreshes.
 
     def look(self) -> None:
-        """Calls wait: look, unless that goes on already; then they are the next."""
+        """Start a refresh for the waiting calls. If one is in progress, they wait for the next."""
         if self._looking is not None or self._pausing or self._stopped:
             return
         looking = self._tenant.take_waiting()
@@ -421,7 +420,7 @@ class UsageWatch:
             self._end_look(found=True)
 
     def _go_on(self) -> None:
-        """Until everything up to the target has come, ask for it."""
+        """Request progress until the target revision is reached."""
         looking = self._looking
         self._check_look()
         if self._looking is not None and self._looking is looking:
@@ -430,7 +429,7 @@ class UsageWatch:
 
     def _end_look(self, *, found: bool) -> None:
         looking, self._looking = self._looking, None
-        self._pausing = True  # so that a tenant that keeps trying costs few looks
+        self._pausing = True  # limits the refreshes that a retrying tenant can cause
         self._tracking.call_later(LOOK_PAUSE_S, self._end_pause)
         if looking:
             self._tenant.resume(looking, found=found)
@@ -441,7 +440,7 @@ class UsageWatch:
 
 
 class _Replies:
-    """The stream's side."""
+    """The response handler of the shared watch stream."""
 
     def __init__(self, tracking: UsageTracker) -> None:
         self._tracking: UsageTracker | None = tracking
@@ -456,9 +455,9 @@ class _Replies:
             tracking.on_stream_end()
 
     def on_writable(self) -> None:
-        """What is sent is little."""
+        """The requests are too small to need flow control."""
 
 
 def _is_refused_token(code: int, text: str) -> bool:
-    """Also the lack of one: the login may have failed while no member was reachable."""
+    """Includes a missing token: the login may have failed while no member was reachable."""
     return Status(code, text) in (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)

@@ -1,10 +1,9 @@
-"""How many keys and bytes a tenant stores, as a pure core: what the cluster holds, and what is on its way there.
+"""The pure core of tenant quotas in the proxy: counts stored keys and bytes, plus writes in flight.
 
-The size of each key is known from one reading of the namespace and from the events since, so what a write adds is
-known before it is made and costs no read. Writes of this process count from the moment they leave until the events
-that hold them have come; a write of which nobody knows whether it was made, until the clock says that it would have
-been seen. Writes of others count when their events come: several proxies judge by the same figures, and together may
-pass a limit by what they had under way in the same moment.
+Key sizes come from one listing and the events since, so a write's growth is known in advance without a read. This
+worker's writes count from when they are sent until their events arrive, or until a timeout if the outcome is unknown.
+Other writes count when their events arrive, so several proxies together can exceed a limit by their concurrent writes
+in flight.
 """
 
 from __future__ import annotations
@@ -20,66 +19,66 @@ from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
 SURELY_NOT_MADE: Final = frozenset(Code) - {
     *(Code.OK, Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
 }
-"""Codes of writes that were refused; after the others a write may have been made."""
+"""Status codes that guarantee that a write was not applied."""
 
 UNKNOWN_OUTCOME_S: Final = 15.0
-"""A write without an answer is made or lost within this: a member gives up after 7 s (P12)."""
+"""A write without a response is applied or lost within this time: members time out after 7 s (P12)."""
 
 
 class Growth:
-    """What a write may add at most."""
+    """An upper bound on the storage that a write adds."""
 
     __slots__ = ("bytes", "keys", "sizes")
 
     def __init__(self) -> None:
         self.sizes: dict[bytes, int] = {}
-        """The greatest size that each of its keys may get; of a transaction over both branches."""
+        """The maximum new size of each key, over both branches of a transaction."""
         self.keys = 0
-        """How many keys are new, as far as is known; of a transaction in the branch that adds more."""
+        """The estimated number of new keys; for a transaction, in the branch that adds more."""
         self.bytes = 0
 
 
 class Usage:
-    """The keys of one namespace, under whole names, and their sizes without the prefix.
+    """The storage usage of one namespace: full keys, with sizes that exclude the prefix.
 
-    A key with writes on their way counts with the greatest of the sizes it has and may get.
+    A key with writes in flight counts with the largest of its current and pending sizes.
     """
 
     def __init__(self, prefix_bytes: int) -> None:
         self._prefix_bytes = prefix_bytes
         self._sizes: dict[bytes, int] = {}
         self._reading: dict[bytes, int] | None = None
-        self._expected: dict[bytes, list[int]] = {}  # the greatest size it may get, writes on their way
+        self._expected: dict[bytes, list[int]] = {}  # [largest pending size, writes in flight]
         self._acknowledged: list[tuple[int, int, Growth]] = []
         self._unknown: list[tuple[float, int, Growth]] = []
         self._sequence = 0
         self.revision: int | None = None
-        """Everything up to here is counted; None: nothing is known, the namespace has to be read."""
+        """The last revision counted; None until the namespace is listed."""
         self.is_followed = False
-        """Whether events come as they happen; while they do not, the figures may be old."""
+        """Whether the watch is live. Otherwise the counts may be stale."""
         self.bytes = 0
-        """What the cluster holds, as far as is known."""
+        """Bytes known to be stored."""
         self.held_keys = 0
-        """What writes on their way may add to it."""
+        """Reserved for writes in flight."""
         self.held_bytes = 0
 
     @property
     def keys(self) -> int:
-        """How many the cluster holds, as far as is known."""
+        """The number of keys known to be stored."""
         return len(self._sizes)
 
     def size_of(self, key: bytes) -> int:
         """The stored bytes of a key and its value; 0 if it is not known."""
         return self._sizes.get(key, 0)
 
-    # What the cluster holds.
+    # Stored data.
 
     def begin_reading(self) -> None:
-        """The namespace will be read from its beginning; what was known is forgotten when that is done."""
+        """Starts a listing, which replaces the current counts when it completes."""
         self._reading = {}
 
     def on_page(self, kvs: Iterable[KeyValue]) -> None:
-        """Some keys, as they are at the revision that is read."""
+        """Adds one page of the listing."""
         assert self._reading is not None
         cut = self._prefix_bytes
         for kv in kvs:
@@ -87,7 +86,7 @@ class Usage:
             self._reading[key] = len(key) - cut + len(kv.value)
 
     def end_reading(self, revision: int) -> None:
-        """All was read, at this revision."""
+        """Completes the listing at this revision."""
         assert self._reading is not None
         self._sizes, self._reading = self._reading, None
         self.bytes = sum(self._sizes.values())
@@ -97,21 +96,20 @@ class Usage:
         self._release(revision)
 
     def lose(self) -> None:
-        """The figures cannot be followed any more: until they are read again nothing is known."""
+        """Marks the usage as unknown until the next listing."""
         self.revision = None
         self.is_followed = False
         self._reading = None
 
     def forget(self) -> None:
-        """The cluster has gone back to an earlier state: what was known does not hold, and the revisions at which
-        writes were acknowledged come anew."""
+        """Discards the counts after a restore, since the revisions of acknowledged writes will be reused."""
         self.lose()
         for _, _, growth in self._acknowledged:
             self.on_refused(growth)
         self._acknowledged.clear()
 
     def on_events(self, events: Iterable[Event], revision: int) -> None:
-        """Events in order; with them everything up to `revision` is known."""
+        """Applies ordered events, which are complete up to `revision`."""
         sizes = self._sizes
         cut = self._prefix_bytes
         for event in events:
@@ -131,32 +129,32 @@ class Usage:
         self.on_progress(revision)
 
     def on_progress(self, revision: int) -> None:
-        """No event up to `revision` will come any more."""
+        """Records that all events up to `revision` have arrived."""
         if self.revision is not None and revision > self.revision:
             self.revision = revision
             self._release(revision)
 
-    # What is on its way.
+    # Writes in flight.
 
     @property
     def waits_for(self) -> int | None:
-        """The least revision at which a write that was acknowledged will be seen; None: all were."""
+        """The lowest revision of an acknowledged write that is not counted yet, or None."""
         return self._acknowledged[0][0] if self._acknowledged else None
 
     def growth_of_put(self, request: PutRequest) -> Growth:
-        """What a put adds; keys under whole names."""
+        """The growth of a put with a full key."""
         growth = Growth()
         self._add_put(growth, request)
         return growth
 
     def growth_of_key(self, key: bytes, size: int) -> Growth:
-        """What it adds that `key` comes to be, with `size` bytes of value."""
+        """The growth from storing `size` bytes of value under `key`."""
         growth = Growth()
         self._add(growth, key, len(key) - self._prefix_bytes + size)
         return growth
 
     def growth_of_txn(self, request: TxnRequest) -> Growth:
-        """What a transaction adds: of each pair of branches the one that adds more. Its deletes are not counted on."""
+        """The growth of a transaction: the larger of each pair of branches, ignoring deletes."""
         growth = Growth()
         self._add_txn(growth, request)
         return growth
@@ -180,7 +178,7 @@ class Usage:
                 self._add_txn(growth, operation.request_txn)
 
     def _add_put(self, growth: Growth, request: PutRequest) -> None:
-        if not request.ignore_value:  # that keeps the value, and there must be one
+        if not request.ignore_value:  # ignore_value keeps an existing value
             self._add(growth, request.key, len(request.key) - self._prefix_bytes + len(request.value))
 
     def _add(self, growth: Growth, key: bytes, size: int) -> None:
@@ -195,7 +193,7 @@ class Usage:
         growth.sizes[key] = max(size, growth.sizes.get(key, 0))
 
     def fits(self, growth: Growth, most_keys: int | None, most_bytes: int | None) -> str | None:
-        """The limit that a write would pass, or None. What adds nothing always fits."""
+        """The limit that a write would exceed, or None. A write without growth always fits."""
         if growth.keys and most_keys is not None and len(self._sizes) + self.held_keys + growth.keys > most_keys:
             return "keys"
         if growth.bytes and most_bytes is not None and self.bytes + self.held_bytes + growth.bytes > most_bytes:
@@ -203,7 +201,7 @@ class Usage:
         return None
 
     def hold(self, growth: Growth) -> None:
-        """The write leaves."""
+        """Reserves space for a write that is being sent."""
         for key, size in growth.sizes.items():
             known = self._sizes.get(key, 0)
             expected = self._expected.get(key)
@@ -218,7 +216,7 @@ class Usage:
                     self._recount(size, known, 1)
 
     def on_refused(self, growth: Growth) -> None:
-        """The write was surely not made, or is counted."""
+        """Releases the reservation of a write that was rejected or is now counted."""
         for key in growth.sizes:
             expected = self._expected[key]
             expected[1] -= 1
@@ -227,14 +225,14 @@ class Usage:
                 del self._expected[key]
 
     def _recount(self, expected: int, known: int, sign: int) -> None:
-        """Adds or takes away what a key on its way counts beyond what is known of it."""
+        """Adds or subtracts a key's reservation beyond its stored size."""
         if not known:
             self.held_keys += sign
         if expected > known:
             self.held_bytes += sign * (expected - known)
 
     def on_acknowledged(self, growth: Growth, revision: int) -> None:
-        """The write was made, if it changed anything, at or before `revision`."""
+        """Records that the write took effect, if at all, at or before `revision`."""
         if self.revision is not None and revision <= self.revision:
             self.on_refused(growth)
         else:
@@ -242,12 +240,12 @@ class Usage:
             heapq.heappush(self._acknowledged, (revision, self._sequence, growth))
 
     def on_unknown(self, growth: Growth, now: float) -> None:
-        """Nobody knows whether the write was made."""
+        """Records that the write's outcome is unknown."""
         self._sequence += 1
         heapq.heappush(self._unknown, (now + UNKNOWN_OUTCOME_S, self._sequence, growth))
 
     def expire(self, now: float) -> None:
-        """Looks at the clock: what is unknown for long enough was lost, or its events have come."""
+        """Releases old reservations with an unknown outcome: those writes are lost or counted by now."""
         while self._unknown and self._unknown[0][0] <= now:
             self.on_refused(heapq.heappop(self._unknown)[2])
 

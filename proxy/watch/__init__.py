@@ -1,1 +1,1 @@
-"""Watch coalescing: many clients' watches share few upstream ones."""
+"""Watch coalescing in the proxy: many client watches share a few upstream watches."""

@@ -1,4 +1,4 @@
-"""What comes on an upstream Watch stream, and the events in it as they are given to clients."""
+"""Classifies upstream watch responses and encodes their events once for all of the proxy's clients."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from kvorum.proxy.namespaces.watch import strip_watch
 from kvorum.watch_replies import Reply, split_events
 
 FRAGMENT_BYTES: Final = 1_572_864 + (512 << 10)
-"""A reply of so many bytes is cut for those who ask for fragments: the default request limit, and what the reference
-adds for gRPC (WE14). A member's own limit is not known here."""
+"""Fragmentation threshold: the default request limit plus etcd's gRPC overhead (WE14). The proxy does not know the
+member's actual limit."""
 
 MAX_ID_FIELD_BYTES: Final = 11
-_BATCH_BYTES: Final = 400  # of a batch's objects, without its events
+_BATCH_BYTES: Final = 400  # object overhead of a batch, excluding events
 
 
 class ReplyKind(Enum):
-    """What a reply from upstream is."""
+    """The kind of an upstream WatchResponse."""
 
     CREATED = auto()
     REFUSED = auto()
-    """Created and canceled in one: never a watch."""
+    """Both created and canceled: the create was rejected."""
     CANCELED = auto()
     PROGRESS = auto()
-    """Nothing but a revision, of one watch or (id -1) of all."""
+    """A progress notification for one watch, or for all (ID -1)."""
     EVENTS = auto()
 
 
@@ -46,7 +46,7 @@ def header_field(header: ResponseHeader) -> bytes:
 
 
 class Batch:
-    """Events of whole revisions, from `first` to `last`, framed once for everybody."""
+    """The events of complete revisions from `first` to `last`, framed once for all watchers."""
 
     __slots__ = ("first", "last", "reply")
 
@@ -57,12 +57,11 @@ class Batch:
 
     @property
     def size_bytes(self) -> int:
-        """What keeping it takes."""
+        """The memory needed to retain the batch."""
         return self.reply.size_bytes + _BATCH_BYTES
 
     def since(self, revision: int) -> Batch | None:
-        """Without what is older than `revision`; None when nothing is left. Only for a batch that is not in fragments
-        or joins them again."""
+        """The batch without events before `revision`, or None if it would be empty. Fragments are joined first."""
         if self.first >= revision:
             return self
         if self.last < revision:
@@ -75,13 +74,13 @@ class Batch:
 
 
 def batch_of(reply: WatchResponse, namespace: Namespace | None, *, fragment: bool) -> Batch:
-    """The events of a reply from upstream, which is used up."""
+    """Builds a batch from an upstream response, which is consumed."""
     events = reply.events
     first, last, count = events[0].kv.mod_revision, events[-1].kv.mod_revision, len(events)
     header = header_field(reply.header)
     if namespace is not None:
         strip_watch(namespace, reply)
-    # what is left when all else is cleared is the field `events`: 1.5 us, once for everybody
+    # Clearing the other fields leaves only `events` to serialize: 1.5 us, once for all watchers.
     reply.ClearField("header")
     reply.watch_id = 0
     reply.fragment = False

@@ -1,7 +1,7 @@
-"""Watches of many streams that stand at the same revision, and how they are given events.
+"""Delivers events to a cohort: proxy watches, on any streams, that share a spec and are at the same revision.
 
-A watch is two entries of a dict and nothing more: its stream's, from its id to its cohort, and its cohort's, from the
-stream to the id. A million watches of a few hundred keys so take about 100 MiB.
+A watch is only two dict entries: ID to cohort in its stream, and stream to ID in its cohort. A million watches on a few
+hundred keys take about 100 MiB.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ if TYPE_CHECKING:
 
 
 class Wire(ReplyStream, Protocol):
-    """What is used of a stream of the wire."""
+    """The transport stream interface that cohorts need."""
 
     def offer(self, framed: bytes, messages: int, /) -> bool:
-        """Messages with their prefixes, if the stream is writable; else nothing, and False."""
+        """Sends framed messages if the stream is writable; returns whether it did."""
         ...
 
 
 class CohortMember(Protocol):
-    """A client's stream, as far as cohorts know it."""
+    """The client stream interface that cohorts need."""
 
     wire: Wire
     watches: dict[bytes, Cohort | None]
-    """By id field. None: not in a cohort, since its create is not answered yet or a compaction has ended it."""
+    """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """The stream takes nothing now: keeps watches for later."""
+        """Suspends watches while the stream is not writable."""
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
-        """A member has ended what serves a watch, by this reply."""
+        """Cancels a watch because a member canceled its upstream watch with this response."""
 
 
 class StreamWatches:
@@ -50,7 +50,7 @@ class StreamWatches:
     def __init__(self, fields: Iterable[bytes]) -> None:
         self.fields: dict[bytes, None] = dict.fromkeys(fields)
         self.lines: list[list[bytes]] | None = None
-        """The id fields by their length; None when they have to be sorted again."""
+        """The ID fields grouped by length; None if they must be regrouped."""
 
     def add(self, ids: Ids) -> None:
         self.lines = None
@@ -83,7 +83,7 @@ def count_of(ids: Ids) -> int:
 
 
 def give(wire: Wire, ids: Ids, reply: Reply) -> Ids | None:
-    """Sends a reply to watches of one stream. Returns those that got nothing, since the stream takes no more."""
+    """Sends a response to watches of one stream. Returns those skipped because the stream is full."""
     if isinstance(ids, bytes):
         return None if wire.offer(reply.framed(ids), reply.pieces) else ids
     lines = ids.sorted()
@@ -106,21 +106,20 @@ def without(ids: Ids, rest: Ids) -> Ids | None:
 
 
 class CohortPhase(Enum):
-    """Where a cohort stands."""
+    """A cohort's state relative to its group."""
 
     LIVE = auto()
-    """Has been given everything its group was: gets each event as it comes."""
+    """In sync with the group: receives events as they arrive."""
     LATER = auto()
     """Its first revision is in the future."""
     BEHIND = auto()
-    """Catches up by an upstream watch of its own."""
+    """Catching up through its own upstream watch."""
     PARKED = auto()
-    """Of one stream, which takes nothing now."""
+    """Belongs to one stream that is not writable."""
 
 
 class Cohort:
-    """Watches that want the same from the same revision: `next` is the first they may still have to be given; of a
-    live cohort it is that after its group's position."""
+    """Watches with the same spec and next revision. That is `next`, or for a live cohort the group's position + 1."""
 
     __slots__ = ("group", "members", "next", "place", "size", "upstream")
 
@@ -130,12 +129,12 @@ class Cohort:
         self.next = next_revision
         self.members: dict[CohortMember, Ids] = {}
         self.size = 0
-        """Watches."""
+        """The number of watches."""
         self.upstream: UpstreamWatch | None = None
-        """What serves it, while it is behind."""
+        """The upstream watch used while catching up."""
 
     def add(self, stream: CohortMember, ids: Ids) -> None:
-        """Takes in watches of a stream that stand where it stands."""
+        """Adds a stream's watches that are at this cohort's revision."""
         members = self.members
         have = members.get(stream)
         if have is None:
@@ -153,7 +152,7 @@ class Cohort:
             self.size += len(ids.fields)
 
     def discard(self, stream: CohortMember, id_field: bytes) -> None:
-        """A watch is canceled. The stream's entry is the caller's."""
+        """Removes a canceled watch. The caller updates the stream's entry."""
         have = self.members[stream]
         if isinstance(have, bytes):
             del self.members[stream]
@@ -164,7 +163,7 @@ class Cohort:
         self.size -= 1
 
     def leave(self, stream: CohortMember) -> int:
-        """A stream has ended; returns how many watches it had here."""
+        """Removes a closed stream and returns its number of watches."""
         ids = self.members.pop(stream, None)
         if ids is None:
             return 0
@@ -173,7 +172,7 @@ class Cohort:
         return count
 
     def take(self, stream: CohortMember, rest: Ids) -> None:
-        """Takes watches out, which go elsewhere."""
+        """Removes watches that move to another cohort."""
         have = self.members[stream]
         self.size -= count_of(rest)
         if isinstance(have, bytes) or len(have.fields) == count_of(rest):
@@ -183,22 +182,22 @@ class Cohort:
             have.discard(rest.fields)
 
     def absorb(self, other: Cohort) -> None:
-        """Takes in all of another cohort, which stands where this one stands."""
+        """Merges another cohort that is at the same revision."""
         members, other.members = other.members, {}
         other.size = 0
         for stream, ids in members.items():
             self.add(stream, ids)
 
     def deliver(self, batch: Batch) -> list[tuple[CohortMember, Ids]]:
-        """Gives a batch to all. Returns who did not get it, since their streams take nothing now."""
+        """Sends a batch to all watches. Returns those whose streams are not writable."""
         missed: list[tuple[CohortMember, Ids]] = []
         reply = batch.reply
         pieces = reply.pieces
         id_field: bytes | None = None
         framed = b""
         members = self.members
-        # A stream may end, and leave, while it is written to: hence the copies. A thousand streams with a watch each
-        # pass here for every event: 0.4 us each beside the wire's share.
+        # Iterate over copies, because a write can close a stream and remove it. This is the hot loop: 0.4 us per stream
+        # and event, excluding the transport.
         for stream, ids in zip(list(members), list(members.values()), strict=True):
             wire = stream.wire
             if type(ids) is bytes:
@@ -211,5 +210,5 @@ class Cohort:
                 rest = give(wire, ids, reply)
                 if rest is not None:
                     missed.append((stream, rest))
-        # what ended meanwhile is nobody's any more
+        # skip streams that have closed
         return [(stream, ids) for stream, ids in missed if stream in members]

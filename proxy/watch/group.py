@@ -1,8 +1,8 @@
-"""Client watches that ask for the same, and the one upstream watch they share.
+"""Coalesces the proxy's client watches with the same spec onto one upstream watch.
 
-A group stands at a *position*: its live watches have been given everything up to it. Whoever comes with another
-revision joins by it: the next one is live at once, a later one waits until the group is there, an older one is served
-from what the group has kept, or catches up by an upstream watch of its own and then joins.
+A group's *position* is the revision up to which its live watches are complete. A watch that starts at the next revision
+is live immediately. A later one waits for the group. An earlier one is served from the group's buffer, or catches up
+through a separate upstream watch and then joins.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from kvorum.proxy.watch.spec import FRAGMENT, Spec
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 
 KEPT_BYTES: Final = 4 << 20
-"""Batches that one group keeps for streams that take nothing now, and for creates that are not answered yet."""
+"""Limit of one group's event buffer, which serves blocked streams and pending creates."""
 
 ALL_KEPT_BYTES: Final = 64 << 20
-"""The same of all groups. At either the oldest go; those who need them catch up from upstream."""
+"""Limit for all groups. At either limit the oldest batches are evicted and watches catch up from upstream."""
 
 _STALE_STARTS: Final = 64
 
 
 class GroupOwner(Protocol):
-    """What groups have around them."""
+    """The session interface that groups need."""
 
     def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
         """Creates the group's upstream watch, from its position on."""
@@ -43,18 +43,18 @@ class GroupOwner(Protocol):
         """Cancels an upstream watch."""
 
     def drop(self, group: Group) -> None:
-        """Nobody needs the group any more."""
+        """Removes an unused group."""
 
     def count_events(self, events: int, watches: int) -> None:
-        """That many events went to that many watches."""
+        """Counts events delivered to this many watches."""
 
     def keep(self, size_bytes: int) -> bool:
-        """Whether batches of that size may be kept; a negative size gives room back."""
+        """Reserves buffer space and returns whether it is available. A negative size releases space."""
         ...
 
 
 class Group:
-    """The watches of one spec under one upstream stream."""
+    """The watches with one spec that share an upstream watch."""
 
     __slots__ = (
         "__weakref__",
@@ -79,32 +79,32 @@ class Group:
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
         self.position = 0
-        """Everything up to this revision has been given to the live watches; 0: nobody has joined yet."""
+        """The revision up to which live watches are complete; 0 before the first one joins."""
         self.live = Cohort(self, CohortPhase.LIVE, 0)
         self.later: dict[int, Cohort] = {}
         self._starts: list[int] = []
-        """A heap of what `later` has, and of what it had."""
+        """A heap of the keys of `later`, including stale ones."""
         self.behind: dict[int, Cohort] = {}
         """By the revision each needs next."""
         self.kept: deque[Batch] = deque()
         self.floor = 0
-        """What is kept is all there was after this revision."""
+        """The buffer holds all events after this revision."""
         self.holds = 0
-        """Who may need what comes now: creates under way and parked cohorts."""
+        """Pending creates and parked cohorts, which need new events buffered."""
         self.users = 0
-        """Watches and creates under way."""
+        """Watches plus pending creates."""
         self.notified: dict[CohortMember, dict[bytes, int]] = {}
-        """Watches that asked for progress, and the revisions they began with."""
+        """Watches with progress notifications, and their start revisions."""
         self._kept_bytes = 0
 
-    # who joins and leaves
+    # Membership.
 
     def begin(self, revision: int) -> None:
-        """The first watch is about to join, at a revision of the store that was read just now."""
+        """Sets the position to a freshly read store revision before the first watch joins."""
         self.position = self.floor = revision
 
     def join(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
-        """Takes in watches that have been given everything before `next_revision`."""
+        """Adds watches that have received all events before `next_revision`."""
         if self.upstream is None:
             self.upstream = self.home.open_live(self, exact=False)
         if next_revision > self.position:
@@ -134,7 +134,7 @@ class Group:
         return cohort
 
     def _take_later(self, last: int) -> Iterator[tuple[int, Cohort]]:
-        """Takes out the cohorts that begin with a revision up to `last`, in order."""
+        """Removes and yields the cohorts that start at or before `last`, in order."""
         starts = self._starts
         while starts and starts[0] <= last:
             start = heappop(starts)
@@ -143,7 +143,7 @@ class Group:
                 yield start, cohort
 
     def _replay(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
-        """Gives what is kept from a revision on; then the watches are live."""
+        """Replays the buffer from a revision, after which the watches are live."""
         for batch in self.kept:
             wanted = batch.since(next_revision)
             if wanted is None:
@@ -160,21 +160,21 @@ class Group:
         self._place(stream, ids, self.position + 1)
 
     def discard(self, cohort: Cohort, stream: CohortMember, id_field: bytes) -> None:
-        """A watch is canceled."""
+        """Removes a canceled watch."""
         cohort.discard(stream, id_field)
         self.forget_notified(stream, id_field)
         self.tidy(cohort)
         self.release_users(1)
 
     def leave(self, cohort: Cohort, stream: CohortMember) -> None:
-        """A stream has ended that has watches in this cohort."""
+        """Removes a closed stream from a cohort."""
         count = cohort.leave(stream)
         self.notified.pop(stream, None)
         self.tidy(cohort)
         self.release_users(count)
 
     def tidy(self, cohort: Cohort) -> None:
-        """Gives up a cohort that has no watches left."""
+        """Drops a cohort if it is empty."""
         if cohort.size:
             return
         if cohort.place is CohortPhase.LATER:
@@ -191,7 +191,7 @@ class Group:
             self.home.drop(self)
 
     def dispose(self) -> None:
-        """The group is not needed any more: gives back what it keeps, and what would keep it from being freed."""
+        """Releases the buffer and breaks reference cycles."""
         self.forget_kept()
         del self.live.group
 
@@ -207,10 +207,10 @@ class Group:
             if not fields:
                 del self.notified[stream]
 
-    # what is kept for those who are late
+    # Event buffer.
 
     def hold(self) -> None:
-        """Somebody may need what comes from now on."""
+        """Requests that new events be buffered."""
         self.holds += 1
 
     def release(self) -> None:
@@ -219,7 +219,7 @@ class Group:
             self.forget_kept()
 
     def forget_kept(self) -> None:
-        """Who needs what was kept catches up from upstream."""
+        """Drops the buffer. Watches that needed it catch up from upstream."""
         if self.kept:
             self.floor = self.kept[-1].last
             self.home.keep(-self._kept_bytes)
@@ -240,7 +240,7 @@ class Group:
         self.kept.append(batch)
         self._kept_bytes += size_bytes
 
-    # what comes from upstream
+    # Upstream responses.
 
     def on_events(self, message: WatchResponse) -> None:
         """Events of the group's own upstream watch."""
@@ -269,7 +269,7 @@ class Group:
         self._promote()
 
     def _give_later(self, batch: Batch) -> None:
-        """Those whose first revision has come, or lies within the batch."""
+        """Serves future cohorts whose start revision is before or within the batch."""
         within: list[Cohort] = []
         for start, cohort in self._take_later(batch.last):
             if start <= batch.first:
@@ -279,39 +279,39 @@ class Group:
             assert part is not None
             self._serve(cohort, part)
             within.append(cohort)
-        for cohort in within:  # the live ones are given the batch next, which these have had
+        for cohort in within:  # these already have the batch that live watches get next
             self._later_cohort(batch.last + 1).absorb(cohort)
 
     def _serve(self, cohort: Cohort, batch: Batch) -> None:
-        """Gives a batch to a cohort other than the live one; what its streams do not take is parked."""
+        """Delivers a batch to a cohort that is not live, and parks watches on full streams."""
         self.home.count_events(batch.reply.events, cohort.size)
         for stream, rest in cohort.deliver(batch):
             cohort.take(stream, rest)
             stream.park(self, rest, max(cohort.next, batch.first))
 
     def _promote(self) -> None:
-        """Those whose first revision is the next one are live."""
+        """Makes cohorts live if they start at the next revision."""
         if self.later:
             for _, cohort in self._take_later(self.position + 1):
                 self.live.absorb(cohort)
 
     def on_progress(self, revision: int) -> None:
-        """The group's upstream watch has given everything up to a revision."""
+        """Records that the upstream watch is complete up to a revision."""
         if revision > self.position:
             self.position = revision
             self._promote()
 
     def notify(self, revision: int, header: bytes) -> None:
-        """Tells the live watches that asked for it of the progress that was just made (WP2, WP4)."""
+        """Sends a progress notification to the live watches that requested them (WP2, WP4)."""
         live = self.live
         for stream, fields in list(self.notified.items()):
             for field, start in list(fields.items()):
                 if stream.watches.get(field) is live and revision >= start:
                     if not stream.wire.writable:
-                        break  # a slow client does without (WP9)
+                        break  # skipped for a slow client (WP9)
                     stream.wire.send(header + field)
 
-    # cohorts that catch up
+    # Cohorts that catch up.
 
     def on_behind_events(self, cohort: Cohort, message: WatchResponse) -> None:
         """Events of a cohort's own upstream watch."""
@@ -322,7 +322,7 @@ class Group:
             self.advance(cohort, batch.last + 1)
 
     def advance(self, cohort: Cohort, next_revision: int) -> None:
-        """A cohort that catches up has been given everything before `next_revision`."""
+        """Records that a lagging cohort has received all events before `next_revision`."""
         if next_revision <= cohort.next:
             return
         if self.behind.get(cohort.next) is cohort:
@@ -345,10 +345,10 @@ class Group:
         same.absorb(cohort)
         self._close(cohort)
 
-    # ends
+    # Cancellation.
 
     def on_ended(self, reply: WatchResponse) -> None:
-        """A member has ended the group's upstream watch: its clients' watches end in the same way."""
+        """Propagates a member's cancellation of the upstream watch to the clients."""
         self.upstream = None
         compacted = reply.compact_revision
         ended: list[Cohort] = []
@@ -361,13 +361,13 @@ class Group:
             self.position = self.floor = compacted - 1
         for cohort in ended:
             self._end(cohort, reply)
-        # after a refusal whoever joins next tries again; it would be refused as often as it is repeated
+        # Retrying a rejected create would fail again, so that is left to the next watch that joins.
         if compacted and self.users and self.upstream is None:
             self._promote()
             self.upstream = self.home.open_live(self, exact=True)
 
     def on_behind_ended(self, cohort: Cohort, reply: WatchResponse) -> None:
-        """The same of a cohort that catches up."""
+        """Like `on_ended`, for a lagging cohort."""
         cohort.upstream = None
         if 0 < reply.compact_revision <= cohort.next:
             cohort.upstream = self.home.open_behind(cohort)

@@ -1,4 +1,4 @@
-"""The Watch service of a proxy: clients' streams, and the sessions that serve them."""
+"""The proxy's Watch service: assigns client streams to sessions by their credentials."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
 
 
 class WatchCaller(Protocol):
-    """What is used of a caller."""
+    """The caller interface that the Watch service needs."""
 
     @property
     def metadata(self) -> Fields: ...
@@ -30,7 +30,7 @@ class WatchCaller(Protocol):
 
 
 class WatchService:
-    """Opens Watch streams. `call_soon` and `call_later` are the loop's."""
+    """One worker's Watch service. `call_soon` and `call_later` come from the event loop."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class WatchService:
         return {WATCH: self.open}
 
     def open(self, wire: Any, head: Any) -> StreamHandler | None:
-        """The wire's opener."""
+        """Opens a client's Watch stream."""
         try:
             caller = self._resolve(wire.connection, head)
         except ApiError as error:
@@ -69,7 +69,7 @@ class WatchService:
         return stream
 
     def _namespace(self, prefix: bytes) -> Namespace | None:
-        """One object for each namespace, so that its watches find each other."""
+        """Interns namespaces, so that watches in the same one can be coalesced."""
         if not prefix:
             return None
         namespace = self._namespaces.get(prefix)
@@ -78,33 +78,32 @@ class WatchService:
         return namespace
 
     def on_stream_ended(self, stream: WatchStream, session: WatchSession) -> None:
-        """A stream is gone; the last one of a session takes it with it."""
+        """Removes a closed stream, and its session if it was the last."""
         session.remove(stream)
         if not session.streams:
             session.close()
             del self._sessions[session.metadata]
 
     def stop(self, status: Status) -> None:
-        """The proxy stops."""
+        """Closes all streams at shutdown."""
         for session in list(self._sessions.values()):
             for stream in list(session.streams):
                 stream.end(Code(status.code), status.message)
 
     def move(self) -> None:
-        """Another endpoint is in use: the streams go there too."""
+        """Moves the upstream streams to the new active endpoint."""
         for session in list(self._sessions.values()):
             session.move()
 
-    # figures for the metrics
+    # Metrics.
 
     @property
     def upstream_watches(self) -> int:
-        """Watches at members."""
+        """The number of upstream watches."""
         return sum(session.upstream_watches for session in self._sessions.values())
 
     def figures(self) -> dict[str, int]:
-        """For the metrics: clients' watches that have no upstream watch of their own, and events given to clients that
-        the member did not send once more for them."""
+        """The numbers of upstream watches and events that coalescing saves."""
         return {
             "etcd_grpc_proxy_watchers_coalescing_total": max(0, self.shared.watches - self.upstream_watches),
             "etcd_grpc_proxy_events_coalescing_total": self.shared.events_coalesced,

@@ -1,12 +1,10 @@
-"""Everything that callers with the same credentials watch: its groups, and the upstream streams that serve them.
+"""Manages the watch groups and upstream streams of proxy clients that have the same credentials.
 
-A group's own watches share the *live* line; what catches up has a line of its own, so that it never keeps the others
-from being told of progress.
+Groups share the *live* upstream stream. Lagging watches use a second one, so they never delay progress responses.
 
-Every create first asks the member for its revision, by a transaction that checks the permission and reads nothing; the
-creates of one turn share it, and one is under way at a time. Its reply is the header of the `created` reply, so that
-this carries a revision the store had after the create was asked, and everything from there on is delivered. Cancels are
-answered in their turn among the creates, with the same header.
+Each create first gets the member's revision through a transaction that checks permissions and reads nothing. Creates
+are batched, with one check in flight. The `created` response reuses its header, so it carries a revision from after the
+request, and all later events are delivered. Cancels are acknowledged in order with the creates, with the same header.
 """
 
 from __future__ import annotations
@@ -46,22 +44,22 @@ if TYPE_CHECKING:
 
 
 MOST_ASKS: Final = 2000
-"""Creates and cancels answered in one turn: 5 ms."""
+"""Creates and cancels handled per event loop iteration (5 ms)."""
 MOST_RANGES: Final = 1000
 RANGES_OF_TXN: Final = 100
 """Below the 128 operations that a member allows by default."""
 
 RETRY_FIRST_S: Final = 0.05
 RETRY_MOST_S: Final = 2.0
-"""Before a stream or a call that failed is tried again: doubled each time."""
+"""Bounds of the exponential backoff for failed streams and calls."""
 
 PROGRESS_FIRST_S: Final = 0.02
 PROGRESS_MOST_S: Final = 1.0
-"""Between two progress requests while somebody waits for one: doubled each time."""
+"""Bounds of the exponential backoff between progress requests while a client waits."""
 PROGRESS_TIMEOUT_S: Final = 1.0
-"""A client's progress request that cannot be answered for so long is dropped (WP6), unless its stream is behind."""
+"""A client's progress request is dropped after this time (WP6), unless its stream is behind."""
 REFRESH_S: Final = 10.0
-"""Between two progress requests for nobody: where groups stand must not fall behind the next compaction."""
+"""Interval of background progress requests, which keep the groups' positions ahead of compaction."""
 
 REFUSALS: Final = frozenset(
     {
@@ -74,7 +72,7 @@ REFUSALS: Final = frozenset(
         Code.UNAUTHENTICATED,
     }
 )
-"""A call that fails with these would fail again at any member; with any other it is repeated."""
+"""Codes with which a call would fail at any member. Other failures are retried."""
 
 LOGIN_NEEDED: Final = Status(Code.UNAVAILABLE, "the credentials of this watch stream have expired; open a new stream")
 """Clients resume a watch after UNAVAILABLE, with a new token. They give up one that is cancelled (G19)."""
@@ -85,13 +83,13 @@ Range = tuple[bytes, bytes]
 
 
 class WatchUpstream(UnaryTransport, Protocol):
-    """What is used of the way to the cluster."""
+    """The upstream interface that watch sessions need."""
 
     def open(self, path: str, handler: CallHandler, metadata: Fields, /) -> UpstreamStream: ...
 
 
 class SessionContext:
-    """What all sessions of a worker have in common."""
+    """State shared by all watch sessions of a worker."""
 
     def __init__(
         self,
@@ -107,13 +105,13 @@ class SessionContext:
         self.kept_bytes = 0
         self.max_kept_bytes = ALL_KEPT_BYTES
         self.watches = 0
-        """Of clients."""
+        """The number of client watches."""
         self.events_coalesced = 0
-        """Events that a client got without the member having sent them once more."""
+        """Events delivered to clients without another copy from the member."""
 
 
 class RequestKind(Enum):
-    """What a client waits for."""
+    """The kind of a queued watch request."""
 
     CREATE = auto()
     CANCEL = auto()
@@ -122,7 +120,7 @@ class RequestKind(Enum):
 
 
 class QueuedRequest:
-    """A request of a client that waits for its turn."""
+    """A client's watch request, queued to be handled in order."""
 
     __slots__ = ("given_up", "group", "id_field", "key_range", "kind", "reason", "size_bytes", "start", "stream")
 
@@ -130,18 +128,18 @@ class QueuedRequest:
         self.kind = kind
         self.stream = stream
         self.key_range = key_range
-        """Of what the caller may read, for creates and refusals; None: the header is all that matters."""
+        """The range to check read permission for; None if only a header is needed."""
         self.size_bytes = size_bytes
         self.id_field = b""
         self.group: Group | None = None
         self.start = 0
         self.reason = ""
         self.given_up = False
-        """A create that was canceled before it was answered."""
+        """Whether the create was canceled before its response."""
 
 
 Checked = tuple[bytes, int] | Status
-"""The header's field and its revision, or why the caller may not read."""
+"""The encoded header and its revision, or the status that denies the read."""
 
 
 class WatchSession:
@@ -153,7 +151,7 @@ class WatchSession:
         self.streams: dict[WatchStream, None] = {}
         self.groups: dict[Spec, Group] = {}
         self.header = b""
-        """Of the last check that was passed; empty: there is none yet."""
+        """The header from the last successful check; empty before the first."""
         self._asks: deque[QueuedRequest] = deque()
         self._batch: list[QueuedRequest] = []
         self._checked: dict[Range, Checked] = {}
@@ -166,20 +164,20 @@ class WatchSession:
         self._pauses = {self._live: RETRY_FIRST_S, self._behind: RETRY_FIRST_S}
         self._check_pause_s = RETRY_FIRST_S
         self._waiting: dict[WatchStream, tuple[float, int]] = {}
-        """Clients that want progress: until when, and how many requests the live line had sent before."""
+        """Streams that await progress: (deadline, progress requests already sent on the live stream)."""
         self._told = 0
         """The greatest revision of a progress reply."""
         self._reached = 0
         """A revision that the cluster had reached before the current checks were sent."""
         self._progress_pause_s = PROGRESS_FIRST_S
         self._answers_progress: bool | None = None
-        """Whether the member's answers to progress requests keep their promise; None: not known yet."""
+        """Whether the member orders progress responses after events; None if not known yet."""
         self._learning = False
 
-    # the streams of clients
+    # Client streams.
 
     def group(self, spec: Spec) -> Group:
-        """The group of a spec, made when it is not there; the caller is one of its users."""
+        """Finds or creates the group for a spec, and counts the caller as a user."""
         group = self.groups.get(spec)
         if group is None:
             group = self.groups[spec] = Group(self, spec)
@@ -188,19 +186,19 @@ class WatchSession:
         return group
 
     def ask(self, ask: QueuedRequest) -> None:
-        """Answers a request in its turn."""
+        """Queues a request."""
         self._asks.append(ask)
         if not self._armed and not self._batch:
             self._armed = True
             self._shared.call_soon(self._next_batch)
 
     def remove(self, stream: WatchStream) -> None:
-        """A stream has ended."""
+        """Removes a closed stream."""
         self.streams.pop(stream, None)
         self._waiting.pop(stream, None)
 
     def close(self) -> None:
-        """The last stream has ended."""
+        """Closes the session after its last stream."""
         self._closed = True
         self._live.dispose()
         self._behind.dispose()
@@ -214,10 +212,10 @@ class WatchSession:
 
     @property
     def upstream_watches(self) -> int:
-        """Watches at the member."""
+        """The number of upstream watches."""
         return len(self._live.watches) + len(self._behind.watches)
 
-    # creates and cancels, in turns
+    # Batched creates and cancels.
 
     def _next_batch(self) -> None:
         self._armed = False
@@ -245,7 +243,7 @@ class WatchSession:
             self._check(wanted[at : at + RANGES_OF_TXN])
 
     def _check(self, ranges: list[Range]) -> None:
-        """Asks for the revision, and whether the caller may read the ranges."""
+        """Queries the revision and the caller's read permission for the ranges."""
         self._open_checks += 1
         self._send_check(ranges)
 
@@ -266,7 +264,7 @@ class WatchSession:
             return
         self._check_pause_s = RETRY_FIRST_S
         if code and len(ranges) > 1:
-            for one in ranges:  # not all of them may be read, or they are too many at a time
+            for one in ranges:  # one is denied, or there are too many for a transaction
                 self._check([one])
         elif code:
             self._checked[ranges[0]] = Status(code, text)
@@ -292,7 +290,7 @@ class WatchSession:
         self._shared.upstream.call(RANGE, request, read_as(RangeResponse, done), self.metadata, PATIENCE_S)
 
     def _learn_header(self) -> None:
-        """Nothing has been allowed yet, and refusals have a header, too: the Go client fails without one."""
+        """Fetches a header before any check has succeeded: the Go client requires one even in a rejection."""
 
         def done(_code: int, _text: str, status: StatusResponse) -> None:
             if not self._closed:
@@ -314,7 +312,7 @@ class WatchSession:
                     stream.answer_cancel(self.header, ask.id_field)
                 elif ask.kind is RequestKind.REFUSE:
                     assert ask.key_range is not None
-                    checked = self._checked[ask.key_range]  # who may not read hears of nothing else (W25)
+                    checked = self._checked[ask.key_range]  # a permission error takes precedence (W25)
                     reason = refusal_text(*checked) if isinstance(checked, Status) else ask.reason
                     stream.answer_refused(self.header, reason)
                 else:
@@ -345,11 +343,11 @@ class WatchSession:
                 group.join(stream, ask.id_field, ask.start or revision + 1)
         group.release()
 
-    # progress
+    # Progress.
 
     def _want_progress(self, stream: WatchStream) -> None:
-        """A client asks up to where all its watches are complete."""
-        if len(stream.watches) > len(stream.asked):  # without any nobody is answered, though one may be to come (WP7)
+        """Handles a client's progress request."""
+        if len(stream.watches) > len(stream.asked):  # no response without an established watch (WP7)
             self._waiting[stream] = (self._shared.now() + PROGRESS_TIMEOUT_S, self._live.requests)
             if not self._live.is_asking or "progress" not in self._timers:
                 self._ask_progress_soon()
@@ -359,7 +357,7 @@ class WatchSession:
         self._ask_progress()
 
     def _ask_progress(self) -> None:
-        """Asks on the lines where the answer is waited for, and again until nobody waits."""
+        """Requests progress on the upstream streams that need it, until no client is waiting."""
         self._drop_timer("progress")
         if self._waiting:
             now = self._shared.now()
@@ -396,7 +394,7 @@ class WatchSession:
         self._shared.upstream.call(STATUS, b"", read_as(StatusResponse, done), self.metadata, PATIENCE_S)
 
     def _refresh(self) -> None:
-        """Where the groups stand must not fall behind while there are no events."""
+        """Advances the groups' positions while there are no events."""
         if self._answers_progress:
             self._live.ask_progress()
         elif self._answers_progress is None:
@@ -407,7 +405,7 @@ class WatchSession:
         if line is not self._live:
             return
         if revision < self._told:
-            return  # of a member that lags behind the one before; another answer will come
+            return  # this member lags behind the previous one; another response will follow
         self._told = revision
         asked_since = False
         for stream, (_, asked_after) in list(self._waiting.items()):
@@ -419,7 +417,7 @@ class WatchSession:
         if asked_since:
             self._ask_progress_soon()  # the others wait for the timer: they are behind
 
-    # lines
+    # Upstream streams.
 
     def _open_stream(self, line: UpstreamWatchStream) -> UpstreamStream:
         return self._shared.upstream.open(WATCH, line, self.metadata)
@@ -449,7 +447,7 @@ class WatchSession:
                 self._ask_progress_soon()
 
     def move(self) -> None:
-        """Another endpoint is in use: the streams go there too."""
+        """Moves the upstream streams to the new active endpoint."""
         self._answers_progress = None
         for line in (self._live, self._behind):
             if line.is_open:
@@ -457,12 +455,12 @@ class WatchSession:
                 self._reopen(line)
 
     def _end_streams(self, code: int, text: str) -> None:
-        """The member refuses what callers with these credentials ask, or has no leader for those who want one."""
+        """Closes client streams when the member rejects their credentials or lacks a required leader."""
         for stream in list(self.streams):
             stream.end(code, text)
 
     def _later(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
-        """A timer of that name; one that was set before is dropped."""
+        """Sets or replaces a named timer."""
         self._drop_timer(name)
 
         def fire() -> None:
@@ -476,7 +474,7 @@ class WatchSession:
         if timer is not None:
             timer.cancel()
 
-    # what groups ask
+    # The `GroupOwner` interface.
 
     def open_live(self, group: Group, *, exact: bool) -> UpstreamWatch:
         return self._open(self._live, UpstreamWatch(group, None, exact=exact))
@@ -521,13 +519,13 @@ class WatchSession:
 
 
 def is_refusal(code: int, text: str) -> bool:
-    """Whether a call that failed so would fail again. What a learner does not serve, a voter will: endpoints change."""
+    """Whether a retry would fail too. A learner's rejection is retried, because the endpoint will change."""
     return code in REFUSALS and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
 
 
 def check_message(ranges: list[Range]) -> bytes:
-    """A transaction that may be done only by who may read the ranges, and reads none of them: no key has a version
-    below 0. It is answered by the member itself, since its ranges are serializable."""
+    """A transaction that requires read permission on the ranges but reads nothing, since no version is below 0. Its
+    ranges are serializable, so the member serves it locally."""
     operations = [
         RequestOp(request_range=RangeRequest(key=key, range_end=range_end, limit=1, serializable=True))
         for key, range_end in ranges

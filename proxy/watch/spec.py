@@ -1,4 +1,4 @@
-"""What a watch asks for: watches that ask for the same share an upstream watch."""
+"""The proxy's coalescing key for watches: those with an equal spec share an upstream watch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SHARED_FIELDS: Final = 4096
 
 
 class Spec(NamedTuple):
-    """A range by its whole names, the options, and whose names the events show."""
+    """A watch's full key range, options and namespace."""
 
     key: bytes
     range_end: bytes
@@ -36,8 +36,8 @@ def flags_of(request: WatchCreateRequest) -> int:
 
 
 def create_message(spec: Spec, watch_id: int, start: int) -> bytes:
-    """The create that is sent upstream. Fragments are cut here, where their pieces can be kept together; progress is
-    always wanted, since it tells how far a watch without events has come."""
+    """The upstream create request. The proxy fragments responses itself, to keep the fragments together, and always
+    requests progress notifications, to advance idle watches."""
     flags = spec.flags
     create = WatchCreateRequest(
         key=spec.key,
@@ -58,11 +58,10 @@ _FIELDS: Final = tuple(watch_id_field(watch_id) for watch_id in range(_SHARED_FI
 
 
 def id_field_of(watch_id: int) -> bytes:
-    """The field of a watch id, which names the watch within its stream. Small ones are shared: a million watches on
-    some thousand streams have few different ids."""
+    """The encoded watch ID field. Small IDs are interned, because many streams use the same few."""
     return _FIELDS[watch_id] if 0 <= watch_id < _SHARED_FIELDS else watch_id_field(watch_id)
 
 
 def refusal_text(code: int, text: str) -> str:
-    """How a refused create names the error of a call (W25, W26)."""
+    """Formats a call's error as the cancel reason of a rejected create (W25, W26)."""
     return f"rpc error: code = {CODE_NAMES[code]} desc = {text}"

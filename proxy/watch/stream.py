@@ -1,4 +1,4 @@
-"""A client's Watch stream: what it asks, in the order in which it asks it, with the ids it knows."""
+"""Handles one client's Watch stream in the proxy: request order, watch IDs and flow control."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
-"""Requests of one stream, and their bytes, that wait for their answer; at either the stream is not read any more."""
+"""Limits on a stream's pending requests and their size. At either limit the proxy stops reading the stream."""
 
 
 class WatchStream:
-    """One Watch call; the wire's handler for it."""
+    """The transport handler for one client's Watch call."""
 
     __slots__ = (
         "__weakref__",
@@ -78,21 +78,21 @@ class WatchStream:
         self.namespace = namespace
         self.ended = False
         self.watches: dict[bytes, Cohort | None] = {}
-        """By id field; None: asked, or ended by a compaction, and its id still taken (W15)."""
+        """Cohorts by ID field. None reserves the ID of a pending or compacted watch (W15)."""
         self.asked: dict[bytes, QueuedRequest] = {}
         self._parked: dict[tuple[Spec, int], Cohort] = {}
         self._last_start = 0
-        """The greatest revision that a watch was created from."""
+        """The highest start revision of any watch."""
         self._next_id = 0
         self._pending = 0
         self._pending_bytes = 0
         self._reading = True
         self._progress_owed = False
 
-    # what the wire tells
+    # Transport callbacks.
 
     def on_message(self, message: bytes) -> None:
-        """A WatchRequest; one without a request in it is ignored (W19)."""
+        """Handles a WatchRequest. An empty one is ignored (W19)."""
         if self.ended:
             return
         try:
@@ -112,14 +112,14 @@ class WatchStream:
             self.wire.pause_reading()
 
     def on_half_close(self) -> None:
-        """The client has no more requests; its watches go on (W20)."""
+        """The client sends no more requests, but its watches continue (W20)."""
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        """The client has ended the stream, or is gone."""
+        """The client canceled the stream or disconnected."""
         self._close()
 
     def on_writable(self) -> None:
-        """The stream takes something again: each watch goes on where it stands."""
+        """Resumes each parked watch from its revision."""
         if self.ended:
             return
         parked, self._parked = self._parked, {}
@@ -135,7 +135,7 @@ class WatchStream:
             self._ask(QueuedRequest(RequestKind.PROGRESS, self, None, 0))
         self._read_on()
 
-    # requests
+    # Requests.
 
     def _create(self, request: WatchCreateRequest, size_bytes: int) -> None:
         key = request.key or b"\0"  # an empty key is taken as one zero byte (W8)
@@ -144,7 +144,7 @@ class WatchStream:
         watch_id = request.watch_id
         id_field = id_field_of(watch_id)
         if start < 0:
-            reason = errors.COMPACTED.message  # refused in the words of a compacted one (W9)
+            reason = errors.COMPACTED.message  # rejected with the compaction error (W9)
         elif range_end and range_end != FROM_KEY and range_end <= key:
             reason = EMPTY_RANGE
         elif watch_id and id_field in self.watches:
@@ -177,7 +177,7 @@ class WatchStream:
         self._ask(ask)
 
     def _admit(self) -> str | None:
-        """One more watch, if the caller may have it; else why not."""
+        """Counts a new watch, or returns the reason for rejecting it."""
         tenant = self._tenant
         if tenant is not None:
             try:
@@ -189,7 +189,7 @@ class WatchStream:
         return None
 
     def _dismiss(self, watches: int = 1) -> None:
-        """So many watches fewer."""
+        """Deducts closed watches."""
         self._service.shared.watches -= watches
         if self._tenant is not None:
             self._tenant.close_watches(watches)
@@ -207,7 +207,7 @@ class WatchStream:
     def _cancel(self, watch_id: int, size_bytes: int) -> None:
         id_field = id_field_of(watch_id)
         if id_field not in self.watches:
-            return  # nobody answers the cancel of an unknown id (W18)
+            return  # canceling an unknown ID gets no response (W18)
         cohort = self.watches.pop(id_field)
         key_range = None
         if cohort is not None:
@@ -238,7 +238,7 @@ class WatchStream:
         return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self.wire.writable
 
     def settle(self, size_bytes: int) -> None:
-        """A request was answered."""
+        """Marks a pending request as completed."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
         if not self._reading:
@@ -249,7 +249,7 @@ class WatchStream:
             self._reading = True
             self.wire.resume_reading()
 
-    # answers
+    # Responses.
 
     def answer_created(self, ask: QueuedRequest, header: bytes) -> None:
         self.wire.send(header + ask.id_field + CREATED)
@@ -257,7 +257,7 @@ class WatchStream:
             self.asked.pop(ask.id_field, None)
 
     def answer_denied(self, ask: QueuedRequest, header: bytes, status: Status) -> None:
-        """The caller may not read what it wants to watch (W25)."""
+        """Rejects a create for lack of read permission (W25)."""
         if not ask.given_up:
             assert ask.group is not None
             del self.asked[ask.id_field]
@@ -273,8 +273,8 @@ class WatchStream:
         self.wire.send(header + id_field + CANCELED)
 
     def answer_progress(self, header: bytes) -> None:
-        """All watches have been given everything up to the header's revision (WP6)."""
-        # Also to a full stream: its requests are not read meanwhile, which bounds these replies (WP9).
+        """Reports that all watches are complete up to the header's revision (WP6)."""
+        # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
         self.wire.send(header + watch_id_field(NO_WATCH))
 
     @property
@@ -286,8 +286,8 @@ class WatchStream:
         self._progress_owed = bool(self._parked)
 
     def is_complete(self, revision: int) -> bool:
-        """Whether all watches are live and have been given everything up to a revision and nothing beyond it, which
-        would make it an answer to an earlier question, and it is not the one before a watch's first (WP4)."""
+        """Whether all watches are live and at exactly this revision, and none starts just after it (WP4). If a watch is
+        further ahead, the revision is from an earlier progress request."""
         if not self.watches or revision + 1 == self._last_start:
             return False
         return all(
@@ -296,7 +296,7 @@ class WatchStream:
         )
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
-        """A member has ended what serves a watch."""
+        """Cancels a watch because a member canceled its upstream watch."""
         header = header_field(reply.header) if reply.HasField("header") else b""
         self._dismiss()
         if reply.compact_revision:
@@ -306,10 +306,10 @@ class WatchStream:
             del self.watches[id_field]
             self.wire.send(canceled(header, id_field, reply.cancel_reason))
 
-    # a stream that takes nothing now
+    # Flow control.
 
     def park(self, group: Group, ids: Ids, next_revision: int) -> None:
-        """Keeps watches until the stream takes something again."""
+        """Suspends watches until the stream is writable."""
         place = (group.spec, next_revision)
         cohort = self._parked.get(place)
         if cohort is None:
@@ -317,10 +317,10 @@ class WatchStream:
             group.hold()
         cohort.add(self, ids)
 
-    # the end
+    # Closing.
 
     def end(self, code: int, text: str) -> None:
-        """Ends the stream with a status."""
+        """Closes the stream with a status."""
         if not self.ended:
             self._close()
             self.wire.end(code, text)
@@ -346,5 +346,5 @@ class WatchStream:
         self._service.on_stream_ended(self, self._session)
 
     def _dead(self) -> int:
-        """Watches ended by a compaction."""
+        """The number of watches canceled by a compaction."""
         return sum(cohort is None for cohort in self.watches.values()) - len(self.asked)

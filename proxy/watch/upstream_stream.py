@@ -1,7 +1,7 @@
-"""One Watch stream to a member: the upstream watches on it, and what their replies mean.
+"""The proxy's Watch stream to a member: creates upstream watches and dispatches their responses.
 
-A line outlives its stream: when that is lost, whoever owns the line opens it again, and every watch is created anew
-from where its clients stand.
+The object outlives its gRPC stream. After a failure the owner reopens it, and each watch is re-created at its clients'
+revision.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 NO_WATCH: Final = -1
 SEND_BYTES: Final = 32 << 10
-"""Requests are joined up to about this size."""
+"""Requests are batched up to about this size."""
 
 MOST_OPEN_REQUESTS: Final = 4
-"""Progress requests before the last one that may still be answered; a member that drops them would otherwise make every
-later answer look too old."""
+"""Earlier progress requests that still count as pending. Without a limit, a member that drops them would make every
+later response look stale."""
 PROGRESS_ASK: Final = grpc.frame(WatchRequest(progress_request=WatchProgressRequest()).SerializeToString())
 
 LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, errors.USER_EMPTY)
@@ -37,7 +37,7 @@ LOGIN_ERRORS: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, erro
 
 
 class UpstreamWatch:
-    """A watch at a member: of a group, or of a cohort that catches up."""
+    """A watch on a member, serving a group or a lagging cohort."""
 
     __slots__ = ("closed", "cohort", "created_after", "exact", "group", "number")
 
@@ -45,26 +45,26 @@ class UpstreamWatch:
         self.group = group
         self.cohort = cohort
         self.exact = exact
-        """Whether it may begin only with the revision that is needed next."""
+        """Whether it must start exactly at the next needed revision."""
         self.number = 0
-        """Its id on the stream; 0: the create has not left yet."""
+        """Its ID on the stream; 0 until the create is sent."""
         self.created_after = -1
-        """How many progress requests had been sent when it was created; -1: it is not yet."""
+        """The number of progress requests sent before it was created; -1 until then."""
         self.closed = False
 
     @property
     def start(self) -> int:
-        """The revision to create it from.
+        """The start revision.
 
-        One before what is needed, where that may be had: a member says nothing of the progress of a stream with a watch
-        that begins in the future (WP4). What comes twice is dropped.
+        If possible it is one earlier than needed, because a member reports no progress on a stream with a future watch
+        (WP4). Duplicate events are dropped.
         """
         needed = self.group.position + 1 if self.cohort is None else self.cohort.next
         return needed if self.exact else max(needed - 1, 1)
 
 
 class UpstreamStream(Protocol):
-    """What is used of the wire's client stream."""
+    """The interface needed from the transport's client stream."""
 
     @property
     def writable(self) -> bool: ...
@@ -75,24 +75,23 @@ class UpstreamStream(Protocol):
 
 
 class StreamOwner(Protocol):
-    """Who is told what is not about one watch."""
+    """The receiver of notifications that concern the whole upstream stream."""
 
     def on_line_message(self, line: UpstreamWatchStream) -> None:
-        """Something has come: the stream is well."""
+        """A message arrived, so the stream is healthy."""
 
     def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
-        """An answer to a progress request: all watches of the stream that were created before request `covered` have
-        been given everything up to the revision."""
+        """All watches created before progress request `covered` are complete up to the revision."""
 
     def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
-        """The stream has ended."""
+        """The stream was closed."""
 
     def on_login_needed(self) -> None:
         """The member no longer accepts the credentials with which the clients created their watches."""
 
 
 class UpstreamWatchStream:
-    """A Watch stream and its watches. The wire's handler of the stream's replies."""
+    """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
     def __init__(self, owner: StreamOwner, open_stream: Callable[[UpstreamWatchStream], UpstreamStream]) -> None:
         self._owner = owner
@@ -103,11 +102,11 @@ class UpstreamWatchStream:
         self._unanswered: deque[UpstreamWatch] = deque()
         self._by_number: dict[int, UpstreamWatch] = {}
         self.watches: dict[UpstreamWatch, None] = {}
-        """All that shall be there, created or not."""
+        """All wanted watches, including those not created yet."""
         self.requests = 0
         """Progress requests sent on this stream."""
         self._first_open_request = 0
-        """The earliest that the next progress reply may answer; 0: none is open."""
+        """The oldest pending progress request; 0 if there is none."""
 
     @property
     def is_open(self) -> bool:
@@ -115,7 +114,7 @@ class UpstreamWatchStream:
 
     @property
     def is_asking(self) -> bool:
-        """Whether a progress request is open."""
+        """Whether a progress request is pending."""
         return self._first_open_request > 0
 
     def open(self) -> None:
@@ -135,25 +134,25 @@ class UpstreamWatchStream:
         self._pump()
 
     def close(self) -> None:
-        """Ends the stream, if there is one; nobody is told."""
+        """Closes the stream, if open, without notifying the owner."""
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.cancel()
 
     def dispose(self) -> None:
-        """Ends the stream, and forgets the owner, who has the line: together they would never be freed."""
+        """Closes the stream and breaks the reference cycle with the owner."""
         self.close()
         del self._owner, self._open_stream
 
     def create(self, watch: UpstreamWatch) -> None:
-        """Creates a watch from where it stands."""
+        """Creates a watch at its current revision."""
         self.watches[watch] = None
         if self._stream is not None:
             self._queue.append(watch)
             self._pump()
 
     def cancel(self, watch: UpstreamWatch) -> None:
-        """Nothing more is wanted of a watch."""
+        """Cancels a watch."""
         if watch.closed:
             return
         self._forget(watch)
@@ -169,17 +168,17 @@ class UpstreamWatchStream:
             self._by_number.pop(watch.number, None)
 
     def ask_progress(self) -> None:
-        """Asks for the revision up to which all of the stream's watches are complete; it may never be answered."""
+        """Sends a progress request, which the member may ignore."""
         if self._stream is None:
             return
-        # Those that are not answered may have been dropped, or not: the next answer may be to any of them.
+        # Earlier requests may not have been dropped, so the next response may belong to any of them.
         self.requests += 1
         self._first_open_request = max(self._first_open_request or self.requests, self.requests - MOST_OPEN_REQUESTS)
         self._queue.append(PROGRESS_ASK)
         self._pump()
 
     def _pump(self) -> None:
-        """Sends what is queued, as far as the stream takes it."""
+        """Sends queued requests while the stream is writable."""
         stream, queue = self._stream, self._queue
         while queue and stream is not None and stream.writable:
             parts: list[bytes] = []
@@ -199,7 +198,7 @@ class UpstreamWatchStream:
             if parts:
                 stream.send_framed(b"".join(parts))
 
-    # what the wire tells
+    # Transport callbacks.
 
     def on_writable(self) -> None:
         self._pump()
@@ -235,7 +234,7 @@ class UpstreamWatchStream:
                 watch.created_after = self.requests
                 self._answered(watch)
             elif all(one.number != reply.watch_id for one in self._unanswered):
-                # the reference's own proxy does so (PX9); nothing can be told apart on such a stream
+                # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
                 self.close()
                 text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
                 self._owner.on_line_lost(self, Code.UNIMPLEMENTED, text)
@@ -243,7 +242,7 @@ class UpstreamWatchStream:
             refused = self._by_number.get(reply.watch_id)
             if refused is not None:
                 self._answered(refused)
-            elif self._unanswered:  # a refused create has no id (W25), and creates are answered in their order
+            elif self._unanswered:  # a rejected create has no ID (W25), but responses are in order
                 refused = self._unanswered.popleft()
             if refused is not None:
                 self._on_ended(refused, reply)
@@ -275,8 +274,8 @@ class UpstreamWatchStream:
         if not covered:
             return
         self._first_open_request = covered + 1 if covered < self.requests else 0
-        # Only a watch that was created before the request was sent is surely covered: the reply may have overtaken,
-        # or been overtaken by, the created reply of a later one.
+        # Only watches created before the request are certainly covered: the response may be reordered with a later
+        # watch's `created`.
         for watch in list(self.watches):
             if 0 <= watch.created_after < covered and not watch.closed:
                 if watch.cohort is None:
@@ -286,7 +285,7 @@ class UpstreamWatchStream:
         self._owner.on_line_progress(self, covered, revision, header)
 
     def _on_ended(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
-        """A member has ended a watch, or refused to create it."""
+        """Handles a watch that the member canceled or rejected."""
         if watch.closed:
             return
         if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):

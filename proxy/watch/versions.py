@@ -1,4 +1,4 @@
-"""What depends on the version of the member."""
+"""Detects from a member's version whether the proxy can trust its watch progress responses."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Final
 from kvorum.pb.rpc_pb2 import StatusResponse
 
 ORDERED_PROGRESS: Final = (3, 5, 8)
-"""Older members answer a progress request before events up to its revision have been sent (WP8, X14)."""
+"""Older members can send a progress response before the events that it covers (WP8, X14)."""
 
 _NUMBERS: Final = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
 
 def version_of(status: StatusResponse) -> tuple[int, ...]:
-    """The version in a StatusResponse; () when it has none that is known."""
+    """The version in a StatusResponse; () if it cannot be parsed."""
     found = _NUMBERS.match(status.version)
     return tuple(map(int, found.groups())) if found is not None else ()
 
 
 def keeps_progress_promise(version: tuple[int, ...]) -> bool:
-    """Whether after the answer to a progress request no event of its revision or before comes any more (WP5)."""
+    """Whether a progress response always follows all events up to its revision (WP5)."""
     return version >= ORDERED_PROGRESS
