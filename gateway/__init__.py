@@ -1,1 +1,1 @@
-"""The TCP gateway: connections of clients to the members of a cluster, as bytes."""
+"""The TCP gateway, which forwards client connections to cluster members without parsing them."""

@@ -1,4 +1,4 @@
-"""`python -m gateway start …`, the same as `kvorum gateway start …`."""
+"""Entry point for `python -m gateway`, equivalent to `kvorum gateway`."""
 
 import sys
 

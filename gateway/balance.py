@@ -1,8 +1,7 @@
-"""Which endpoint the next connection goes to (behaviour GW1, GW2; RFC 2782, "Usage rules"): a core.
+"""The gateway's load balancing: picks the endpoint for each connection (GW1, GW2; RFC 2782, "Usage rules").
 
-Only active endpoints are chosen, and of these only those of the lowest priority value. Among them the choice goes round
-if none has a weight; else it is drawn by weight, and those of weight 0 together are chosen once in a hundred times: the
-RFC wants "a very small chance" for them.
+The candidates are the active endpoints with the lowest priority value. Without weights they are used round-robin.
+Otherwise the choice is weighted, and endpoints of weight 0 share 1 %, the RFC's "very small chance".
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +13,7 @@ WEIGHTLESS_SHARE: Final = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where connections can go. `host` is a name or an address without brackets."""
+    """A backend of the gateway. `host` is a name or an address without brackets."""
 
     host: str
     port: int
@@ -26,7 +25,7 @@ class Endpoint:
 
 
 class Balancer:
-    """The endpoints, known by their place in `endpoints`, and which of them are inactive. At first all are active.
+    """A load balancer over `endpoints`, which are identified by index and initially all active.
 
     `random` draws from [0, 1).
     """
@@ -56,13 +55,13 @@ class Balancer:
         return place
 
     def deactivate(self, place: int) -> bool:
-        """Choose it no more. True if it was active."""
+        """Take an endpoint out of rotation. Returns whether it was active."""
         was_active = place not in self._inactive
         self._inactive.add(place)
         return was_active
 
     def activate(self, place: int) -> None:
-        """It may be chosen again."""
+        """Return an endpoint to rotation."""
         self._inactive.discard(place)
 
     def _draw(self, weighted: Sequence[int]) -> int:
@@ -71,4 +70,4 @@ class Balancer:
             left -= self.endpoints[place].weight
             if left < 0:
                 return place
-        return weighted[-1]  # rounding: the draw was next to the sum
+        return weighted[-1]  # rounding error near the total weight

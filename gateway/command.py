@@ -1,4 +1,4 @@
-"""The command line of `gateway`: flags to a `GatewayConfig`, and how the process ends."""
+"""The `kvorum gateway` command: defines its flags, builds a `GatewayConfig` and starts the gateway."""
 
 import os
 import sys
@@ -55,10 +55,10 @@ def start(call: Invocation) -> int:
 
 
 def run(arguments: Sequence[str], program: str) -> int:
-    """Run `gateway` with these arguments; gives the exit code unless a signal ends the process."""
+    """Run `gateway`. Returns the exit code unless a signal terminates the process."""
     return daemon.run(ROOT, arguments, program)
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run `kvorum gateway` with these arguments, and end the process as it should end."""
+    """Run `kvorum gateway` and exit."""
     sys.exit(run(arguments, "kvorum gateway"))

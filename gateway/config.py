@@ -1,4 +1,4 @@
-"""From flags to what the gateway does: where it listens and to which endpoints connections go (behaviour GW4, GW5)."""
+"""Parses and validates the gateway's listen address and endpoints (GW4, GW5)."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -9,15 +9,15 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.urls import quote, split_host_port
 
 DEFAULT_RETRY_DELAY_S: Final = 300.0
-"""What a --retry-delay of 0 means."""
+"""Used if --retry-delay is 0 or less."""
 
 Lookup = Callable[[str], Sequence[str]]
-"""All addresses of a host, as texts; raises OSError."""
+"""Resolves a host to its addresses. Raises OSError."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayConfig:
-    """The flags of `gateway start`, by their names. `endpoints_given`: they are not the default."""
+    """The flags of `gateway start`. `endpoints_given` means that --endpoints was set explicitly."""
 
     listen_addr: str
     endpoints: tuple[str, ...]
@@ -30,14 +30,14 @@ class GatewayConfig:
 
 
 class Listen(NamedTuple):
-    """Where to listen: the first address of the host, and its port."""
+    """The resolved listen address: the host's first IP address and the port."""
 
     address: str
     port: int
 
 
 def read_endpoints(texts: Sequence[str]) -> tuple[Endpoint, ...]:
-    """Endpoints as --endpoints gives them: `host:port`, also as a URL. Raises StartFailed."""
+    """Parse --endpoints, each `host:port` or a URL. Raises StartFailed."""
     return tuple(_read_endpoint(text) for text in texts)
 
 
@@ -69,11 +69,9 @@ def read_listen_addr(text: str, lookup: Lookup) -> Listen:
 def check_endpoints(
     endpoints: Sequence[Endpoint], listen_addr: str, listen: Listen, lookup: Lookup, is_own: Callable[[str], bool]
 ) -> dict[str, Sequence[str]]:
-    """See that every endpoint has an address and that none is the gateway itself; gives the addresses by host.
+    """Resolve all endpoints and check that none is the gateway itself. Returns addresses by host; raises StartFailed.
 
-    Raises StartFailed.
-
-    `is_own` tells whether this machine has an address: a gateway that listens on all of them must know.
+    `is_own` tests whether an address is local, which matters when listening on a wildcard address.
     """
     if not endpoints:
         raise StartFailed("no endpoints found")

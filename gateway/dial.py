@@ -1,8 +1,7 @@
-"""Connections to endpoints: a host's addresses one after the other, none of it waited for.
+"""The gateway's non-blocking dialer, which tries a host's addresses in order.
 
-An address is tried for 5 s (the kernel alone would try for two minutes, while a client waits). Addresses of names are
-looked up in a thread, and again when they are 10 s old, so that a name may move; while no server answers, the last ones
-stay.
+Each attempt times out after 5 s, instead of the kernel's two minutes. Names are resolved in a thread and cached for 10
+s, so addresses can change. While DNS is unavailable, the last addresses are used.
 """
 
 import errno
@@ -25,21 +24,21 @@ DIAL_TIMEOUT_S: Final = 5.0
 NAME_AGE_S: Final = 10.0
 
 NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.ENOSPC))
-"""Errors of this machine: no more descriptors, memory, or places in epoll."""
+"""Local resource exhaustion: descriptors, memory or epoll watches."""
 
 Dialed = Callable[[socket.socket | None, str, bool], None]
-"""How a dial ended: with a connected socket; or with None, why, and whether it was this machine that had no room."""
+"""Receives the connected socket, or None with the reason and whether local resources ran out."""
 
 
 def prepare(sock: socket.socket) -> None:
-    """No delay of small segments, and peers that vanished are noticed."""
+    """Enable TCP_NODELAY and TCP keepalive."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     keep_alive(sock)
 
 
 class _Dial:
-    """One connection that is wanted, and the socket of the address that is being tried."""
+    """A pending connection and the socket of its current attempt."""
 
     __slots__ = ("address", "addresses", "done", "error", "port", "sock")
 
@@ -53,10 +52,10 @@ class _Dial:
 
 
 class Dialer:
-    """Dials by host and port.
+    """A non-blocking dialer by host and port.
 
-    Whoever polls calls `on_event` for the descriptors in `pending`, `on_time` when `due_s` has come, `on_lookups` when
-    `wake_fd` is readable, and after each batch of events `settle`.
+    The event loop calls `on_event` for descriptors in `pending`, `on_time` at `due_s`, `on_lookups` when `wake_fd` is
+    readable, and `settle` after each batch of events.
     """
 
     def __init__(self, epoll: select.epoll, lookup: Lookup, now: Callable[[], float]) -> None:
@@ -76,14 +75,14 @@ class Dialer:
 
     @property
     def due_s(self) -> float:
-        """When the oldest try is to be given up; infinity if there is none."""
+        """The deadline of the oldest attempt; infinity if there is none."""
         deadlines = self._deadlines
         while deadlines and deadlines[0][2].sock is not deadlines[0][1]:
-            deadlines.popleft()  # it ended before
+            deadlines.popleft()  # already finished
         return deadlines[0][0] if deadlines else math.inf
 
     def know(self, host: str, addresses: Sequence[str]) -> None:
-        """Addresses that were looked up just now."""
+        """Cache freshly resolved addresses."""
         self._addresses[host] = (self._now(), addresses)
 
     def dial(self, host: str, port: int, done: Dialed) -> None:
@@ -100,7 +99,7 @@ class Dialer:
             threading.Thread(target=self._look_up, args=(host,), daemon=True).start()
 
     def on_event(self, fd: int) -> None:
-        """A try has ended."""
+        """Handle a finished attempt."""
         dial = self.pending[fd]
         sock = self._take(dial)
         code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -111,7 +110,7 @@ class Dialer:
             self._ended.append((dial, sock, "", False))
 
     def on_time(self) -> None:
-        """Give up the tries whose time is over."""
+        """Abort the attempts that have timed out."""
         now_s = self._now()
         while self.due_s <= now_s:
             dial = self._deadlines.popleft()[2]
@@ -119,12 +118,12 @@ class Dialer:
             self._failed(dial, errno.ETIMEDOUT)
 
     def on_lookups(self) -> None:
-        """Go on with the dials whose names have been looked up."""
+        """Continue the dials whose names are resolved."""
         os.eventfd_read(self.wake_fd)
         while self._found:
             host, addresses, error = self._found.popleft()
             addresses = addresses or self._addresses.get(host, (0.0, ()))[1]
-            if addresses:  # also if they are the old ones: no dial need wait soon again for servers that are silent
+            if addresses:  # also if stale, so that the next dials do not wait for unresponsive DNS servers
                 self.know(host, addresses)
             for dial in self._waiting.pop(host):
                 dial.addresses.extend(addresses)
@@ -132,8 +131,7 @@ class Dialer:
                 self._try_next(dial)
 
     def settle(self) -> None:
-        """Tell how dials ended, and close the sockets of tries that failed: their descriptors must not be used again
-        while the batch may still have events of them."""
+        """Report results and close failed sockets. This is deferred so that no descriptor is reused within a batch."""
         while self._ended:
             dial, sock, error, local = self._ended.popleft()
             dial.done(sock, error, local)
@@ -142,7 +140,7 @@ class Dialer:
         self._dead.clear()
 
     def close(self) -> None:
-        """Give everything up; nobody is told."""
+        """Abort all dials without calling their callbacks."""
         for dial in list(self.pending.values()):
             self._dead.append(self._take(dial))
         self._dead += [sock for _, sock, _, _ in self._ended if sock is not None]
@@ -153,7 +151,7 @@ class Dialer:
             self.wake_fd = -1
 
     def _look_up(self, host: str) -> None:
-        """In a thread of its own."""
+        """Resolve a host. Runs in its own thread."""
         addresses: Sequence[str] = ()
         reason = "no such host"
         try:
@@ -166,7 +164,7 @@ class Dialer:
                 os.eventfd_write(self.wake_fd, 1)
 
     def _try_next(self, dial: _Dial) -> None:
-        """Try the next address; those that fail at once are passed over."""
+        """Try the next address, skipping those that fail immediately."""
         while dial.addresses:
             address = dial.address = dial.addresses.popleft()
             try:
@@ -209,7 +207,7 @@ class Dialer:
 
 
 def is_address(host: str) -> bool:
-    """True if it is no name."""
+    """Whether the host is an IP address."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -1,7 +1,6 @@
-"""Endpoints from the SRV records of a DNS domain (--discovery-srv; RFC 2782).
+"""Discovers the gateway's endpoints through DNS SRV records (--discovery-srv; RFC 2782).
 
-Unless --insecure-discovery is given only those that speak TLS are taken, and of these only those that `verify` finds
-good.
+Without --insecure-discovery, only TLS endpoints that pass `verify` are used.
 """
 
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
 
 Verify = Callable[[Endpoint], None]
-"""Returns if an endpoint can be trusted; raises OSError that says why not."""
+"""Raises OSError if an endpoint cannot be trusted."""
 
 
 def discover(config: GatewayConfig, services: Services, verify: Verify, log: Logger) -> tuple[Endpoint, ...]:

@@ -1,7 +1,6 @@
-"""The gateway's one process and one loop: accepts connections, finds each an endpoint, and relays.
+"""The gateway's event loop: accepts connections, picks an endpoint for each, and relays.
 
-A loop of its own over epoll, not asyncio's: an event here costs a dictionary look-up and two calls of the kernel
-(docs/architecture.md).
+It uses epoll directly instead of asyncio, so an event costs one dict lookup and two system calls.
 """
 
 import gc
@@ -28,28 +27,28 @@ from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
 
 BACKLOG: Final = 4096
-"""Connections that wait to be accepted; the kernel cuts it to net.core.somaxconn."""
+"""The listen backlog, which the kernel caps at net.core.somaxconn."""
 
 PIPES_MAX: Final = 64
-"""Directions that can be stuck with a pipe of their own, 1 MiB each."""
+"""Blocked directions that may each hold a 1 MiB pipe."""
 
 SPARE_FDS: Final = 32
-"""For the loop itself, the log, look-ups of names and probes."""
+"""Reserved for the loop, logging, DNS lookups and probes."""
 
 FULL_RETRY_S: Final = 1.0
-"""When the system itself has no room for a connection, it is asked again after so long."""
+"""Delay before accepting again after the system ran out of resources."""
 
 ACCEPTS_PER_TURN: Final = 64
 EVENTS_PER_TURN: Final = 512
 
 STOP_S: Final = 5.0
-"""What was read is still sent for so long after SIGTERM."""
+"""Time to flush buffered data after SIGTERM."""
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 class Capacity(NamedTuple):
-    """How many connections and pipes the limit on file descriptors leaves room for."""
+    """The numbers of connections and pipes that the file descriptor limit allows."""
 
     connections: int
     pipes: int
@@ -62,7 +61,7 @@ def room(fds_max: int) -> Capacity:
 
 
 class Gateway:
-    """Serves a listening socket, which it owns, until one of STOP_SIGNALS."""
+    """The gateway server. It owns a listening socket and serves until one of STOP_SIGNALS arrives."""
 
     def __init__(
         self,
@@ -99,7 +98,7 @@ class Gateway:
         self._signals: list[int] = []
 
     def run(self) -> int:
-        """Serve; gives the signal that ended it. No later one ends the process: the handlers stay."""
+        """Serve until a signal and return its number. The handlers stay installed, so later signals are harmless."""
         woken, wake = socket.socketpair()
         with woken, wake:
             woken.setblocking(False)
@@ -110,10 +109,10 @@ class Gateway:
             self._epoll.register(woken.fileno(), select.EPOLLIN)
             try:
                 self._accept_more()
-                self._on_ready()  # whoever hears it may send a signal at once
+                self._on_ready()  # a signal may follow immediately
                 while not self._signals:
                     self._turn(math.inf)
-                woken.recv(4096)  # what wakes from now on is a further signal
+                woken.recv(4096)  # any later wake-up is another signal
                 self._stop()
             finally:
                 signal.set_wakeup_fd(-1)
@@ -124,7 +123,7 @@ class Gateway:
         self._signals.append(number)
 
     def _turn(self, until_s: float) -> None:
-        """Wait for events, until `until_s` at the longest, and handle them."""
+        """Wait for events until `until_s` at the latest, and handle them."""
         relay, dialer = self._relay, self._dialer
         due_s = until_s
         if dialer.pending or self._probes or not self._accepting:
@@ -173,7 +172,7 @@ class Gateway:
             self._serve(client)
 
     def _fds_taken(self) -> int:
-        """Descriptors that are in use or set aside: all but those for further connections."""
+        """The number of descriptors in use or reserved."""
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 2 * (self._connections_max - self._connections)
 
     def _pause(self, reason: str) -> None:
@@ -183,7 +182,7 @@ class Gateway:
         self._log.warn("paused accepting connections", reason=reason, connections=self._connections)
 
     def _accept_again(self) -> None:
-        """Accept again once a fiftieth of the places is free, so that a full gateway does not say so all the time."""
+        """Resume accepting once 2 % of the capacity is free, so that a full gateway does not flood the log."""
         free = self._connections_max - self._connections
         if free < max(self._connections_max // 50, 1) or self._now() < self._resume_s:
             return
@@ -200,7 +199,7 @@ class Gateway:
         return self._relay.connections + len(self._dialing)
 
     def _serve(self, client: socket.socket) -> None:
-        """Find the client an endpoint."""
+        """Pick and dial an endpoint for the client."""
         place = self._balance.pick()
         if place is None:
             if not self._told_that_none_is_active:
@@ -214,7 +213,7 @@ class Gateway:
     def _dialed(
         self, client: socket.socket, place: int, backend: socket.socket | None, error: str, no_room: bool
     ) -> None:
-        if client not in self._dialing:  # the gateway stops
+        if client not in self._dialing:  # shutting down
             if backend is not None:
                 backend.close()
         elif backend is not None:
@@ -237,7 +236,7 @@ class Gateway:
         client.close()
 
     def _probe(self) -> None:
-        """Dial the endpoints whose time has come; each is either activated or has another time to wait."""
+        """Probe inactive endpoints that are due. Each is activated or waits another interval."""
         now_s = self._now()
         while self._probes and self._probes[0][0] <= now_s:
             _, place = self._probes.popleft()
@@ -259,7 +258,7 @@ class Gateway:
         self._log.warn(msg, address=address, interval=self._retry_delay_s, error=error)
 
     def _stop(self) -> None:
-        """End all connections; what was read is still sent. A second signal ends them at once."""
+        """Flush and close all connections. A second signal closes them immediately."""
         self._on_stopping()
         self._log.info("stopping", signal=signal.Signals(self._signals[0]).name, connections=self._connections)
         if self._accepting:
@@ -305,19 +304,19 @@ def is_own_address(address: str) -> bool:
 
 
 def look_up(host: str) -> list[str]:
-    """All addresses of a host, each once. Raises OSError."""
+    """The distinct addresses of a host. Raises OSError."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except UnicodeError:
-        raise OSError(0, "no such host") from None  # not a name that could be asked for
+        raise OSError(0, "no such host") from None  # not a valid DNS name
     return list(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
 def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
-    """Serve until a signal of STOP_SIGNALS, and give its number. Raises StartFailed and ListenFailed."""
+    """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
     endpoints: tuple[Endpoint, ...] = ()
     if config.discovery_srv:
-        from kvorum.gateway.discovery import discover  # its library is large, and few need it
+        from kvorum.gateway.discovery import discover  # imports a large, rarely needed library
         from kvorum.gateway.verify import verifier
         from kvorum.net.srv import srv_records
 

@@ -1,11 +1,10 @@
-"""Bytes from one socket to another and back, moved within the kernel: splice(2) through pipes.
+"""The gateway's zero-copy relay between two sockets, using splice(2) through pipes.
 
-Each direction of a connection belongs to the side it reads from. Bytes wait in a pipe only while the other side takes
-none; then nothing more is read, so that the sender feels it. All directions that are not stuck share one pipe, and an
-idle connection costs no more than its two sockets. At most `pipes_max` directions keep pipes of their own; what a
-further one could not send is held in memory, 64 KiB at most.
+Each direction belongs to the side that it reads from. Data stays in a pipe only while the receiver is blocked; reading
+then stops, which applies backpressure. Unblocked directions share one pipe, so an idle connection costs only its two
+sockets. At most `pipes_max` directions hold their own pipe; others buffer up to 64 KiB in memory.
 
-An end of a direction is passed on by itself (half-close), a reset as a reset.
+Half-closes and resets are propagated.
 """
 
 import fcntl
@@ -19,14 +18,14 @@ IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
 
 PIPE_BYTES: Final = 1 << 20
-"""What a pipe is asked to hold: with 1 MiB a GB costs 0.21 s of CPU, with the kernel's 64 KiB 0.31 to 0.50 s. It is
-also the most that an unprivileged process may ask for."""
+"""Requested pipe size, the maximum for an unprivileged process. A GB costs 0.21 s of CPU at 1 MiB, against 0.31 to 0.50
+s at the default 64 KiB."""
 
 SMALL_READ_BYTES: Final = 1 << 16
-"""Read at once while no further pipe can be had; what cannot be sent of it is held in memory."""
+"""Read size when no spare pipe is available. Unsent data is buffered in memory."""
 
 FREE_PIPES_MAX: Final = 16
-"""Kept for the next direction that is stuck; further ones are closed."""
+"""Idle pipes pooled for reuse. Further ones are closed."""
 
 _FLAGS: Final = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
 _RESET: Final = struct.pack("ii", 1, 0)
@@ -35,17 +34,17 @@ _splice = os.splice
 
 
 class Pipe(NamedTuple):
-    """Both ends; neither blocks."""
+    """The two non-blocking ends of a pipe."""
 
     read_fd: int
     write_fd: int
 
 
 class Side:
-    """One socket of a connection, and the direction that is read from it.
+    """One socket of a relayed connection, and the direction that reads from it.
 
-    `peer` is the other side; it is gone once the connection is closed. `pipe` and `pipe_bytes`, or `held`: bytes read
-    from here that the peer did not take yet. `ended`: no more will come from here. `shut`: no more will go to here.
+    `peer` is the other side, deleted on close. Data not yet sent to it is in `pipe` (`pipe_bytes`) or `held`. `ended`
+    means that reading has finished, `shut` that writing has.
     """
 
     __slots__ = ("ended", "fd", "held", "mask", "peer", "pipe", "pipe_bytes", "registered", "shut", "sock")
@@ -65,14 +64,14 @@ class Side:
 
 
 class Relay:
-    """All connections that are established on both sides. Sockets are non-blocking and belong to it once they joined.
+    """The relay for all established connections. It owns their non-blocking sockets after `join`.
 
-    Whoever polls calls `on_event` for each file descriptor in `sides`, and `close_dead` after each batch of events: a
-    descriptor must not be used again while events of its last owner may still be in the batch.
+    The event loop calls `on_event` for descriptors in `sides`, and `close_dead` after each batch of events, so that no
+    descriptor is reused while the batch may hold events for it.
     """
 
     def __init__(self, epoll: select.epoll, pipes_max: int) -> None:
-        """Raises OSError if not even one pipe can be made."""
+        """Raises OSError if no pipe can be created."""
         self.sides: dict[int, Side] = {}
         self._epoll = epoll
         self._dead: list[socket.socket] = []
@@ -88,9 +87,9 @@ class Relay:
         return (len(self.sides) + len(self._dead)) // 2
 
     def join(self, client: socket.socket, backend: socket.socket) -> None:
-        """Pass bytes between two connected sockets from now on, until both ends are done.
+        """Relay between two connected sockets until both directions close.
 
-        Raises OSError if epoll has no place for them; they are closed then.
+        Closes them and raises OSError if they cannot be registered with epoll.
         """
         one, other = Side(client), Side(backend)
         one.peer, other.peer = other, one
@@ -104,23 +103,23 @@ class Relay:
             raise
 
     def on_event(self, side: Side, events: int) -> None:
-        """What epoll says of a side: it has bytes, it takes bytes again, or it is broken."""
+        """Handle an epoll event: readable, writable or failed."""
         if events & OUT:
             self._move(side.peer)
         if events & ~OUT and self.sides.get(side.fd) is side:
             if side.mask & IN:
                 self._move(side)
-            else:  # nothing is read here now, so only an error can be meant
+            else:  # reading is paused, so this must be an error
                 self._abort(side)
 
     def close_dead(self) -> None:
-        """Close the sockets of connections that ended."""
+        """Close the sockets of finished connections."""
         for sock in self._dead:
             sock.close()
         self._dead.clear()
 
     def end_all(self) -> None:
-        """End all connections as if both sides had said that they are done; what was read before is still sent."""
+        """Close all connections as if both sides had sent EOF. Buffered data is still sent."""
         for side in list(self.sides.values()):
             if self.sides.get(side.fd) is side and not side.ended:
                 self._end(side)
@@ -136,10 +135,10 @@ class Relay:
         self._free.clear()
 
     def _move(self, source: Side) -> None:
-        """Move what source has to its peer, as far as that takes it.
+        """Move as much data from the source as its peer accepts.
 
-        One read, so that the others have their turn: with 4 MiB a turn eight full streams were a fifth slower. After a
-        short read there is likely no more anyway, and a call that finds nothing costs 3 us.
+        Reads only once, for fairness: at 4 MiB per iteration, eight saturated streams were 20 % slower. After a short
+        read there is rarely more, and an empty read costs 3 us.
         """
         sink = source.peer
         pipe = source.pipe or self._shared
@@ -181,7 +180,7 @@ class Relay:
             self._watch(sink, sink.mask & ~OUT)
 
     def _send_held(self, source: Side, sink: Side) -> bool:
-        """True once nothing is held any more."""
+        """Send buffered data. Returns whether the buffer is empty."""
         try:
             source.held = source.held[sink.sock.send(source.held) :]
         except BlockingIOError:
@@ -189,7 +188,7 @@ class Relay:
         return not source.held
 
     def _wait(self, source: Side, sink: Side, pipe: Pipe, left: int) -> None:
-        """The sink takes no more: keep the `left` bytes in the pipe until it does, and read nothing meanwhile."""
+        """Keep `left` bytes in the pipe and pause reading until the sink is writable."""
         if source.pipe is None:
             other = self._take_pipe()
             if other is None:
@@ -203,7 +202,7 @@ class Relay:
         self._watch(sink, sink.mask | OUT)
 
     def _end(self, source: Side) -> None:
-        """Nothing more comes from the source. Once all of it is sent, say so to the sink."""
+        """Handle EOF from the source: half-close the sink once all data is sent."""
         source.ended = True
         sink = source.peer
         if source.pipe_bytes or source.held or sink.shut:
@@ -221,14 +220,14 @@ class Relay:
         self._watch(sink, sink.mask & ~OUT)
 
     def _abort(self, side: Side) -> None:
-        """One side is broken: the other one is told by a reset."""
+        """Reset the peer of a failed side."""
         for each in (side, side.peer):
             each.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         self._close(side)
 
     def _close(self, side: Side) -> None:
         peer = side.peer
-        del side.peer, peer.peer  # they would keep each other
+        del side.peer, peer.peer  # break the reference cycle
         for each in (side, peer):
             if each.pipe is not None:
                 self._give_back(each)
@@ -240,10 +239,10 @@ class Relay:
             self._dead.append(each.sock)
 
     def _watch(self, side: Side, mask: int) -> None:
-        """Be told of these events.
+        """Set a side's epoll mask.
 
-        Epoll tells of errors also when nothing is asked for, which is wanted; but it would tell for ever that a side
-        is closed both ways while what came from there waits for the other side.
+        Epoll reports errors even with an empty mask, which is wanted. But it would also report a hang-up endlessly
+        while that side's data waits for the peer.
         """
         if mask or not side.shut:
             if not side.registered:
@@ -288,7 +287,7 @@ def _make_pipe() -> Pipe:
     try:
         fcntl.fcntl(pipe.write_fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     except PermissionError:
-        return pipe  # this user's pipes have all the memory they may have: a smaller one does
+        return pipe  # the user's pipe memory limit is reached; a smaller pipe works too
     return pipe
 
 
@@ -298,7 +297,7 @@ def _close_pipe(pipe: Pipe) -> None:
 
 
 def _drain(pipe: Pipe, size_bytes: int) -> bytes:
-    """Take out what the pipe holds."""
+    """Read the pipe's contents."""
     chunks: list[bytes] = []
     while size_bytes:
         chunks.append(os.read(pipe.read_fd, size_bytes))

@@ -1,8 +1,8 @@
-"""Whether an endpoint that DNS names can be trusted (--trusted-ca-file, without --insecure-discovery).
+"""Verifies endpoints that the gateway discovered through DNS, unless --insecure-discovery is set.
 
-It must accept a connection; and if the file is given, show a certificate that the file's authorities signed for the
-domain whose records named it. (The reference reads the file and looks at no certificate.) Authorities of the system are
-not asked: those who give no file have certificates of their own.
+An endpoint must accept a connection. With --trusted-ca-file it must also present a certificate from that CA for the
+discovery domain. (etcd reads the file but checks no certificate.) The system CA bundle is not used, because clusters
+without the file have private certificates.
 """
 
 import socket
@@ -26,7 +26,7 @@ def verifier(trusted_ca_file: str, domain: str) -> Verify:
             raise StartFailed(f"cannot use {trusted_ca_file}: no certificate in it") from None
         except OSError as error:
             raise StartFailed(f"open {trusted_ca_file}: {(error.strerror or str(error)).lower()}") from None
-        # Python 3.13 and later refuse certificates that lack a key identifier, as other programs here and Go do not.
+        # Python 3.13 and later reject certificates without a key identifier; Go and the rest of kvorum accept them.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the file may hold only an intermediate CA
 

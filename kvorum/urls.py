@@ -1,4 +1,4 @@
-"""The URLs of a member: where it listens, and what it advertises."""
+"""Parses and validates listen and advertise URLs, with etcd's error messages."""
 
 import re
 import socket
@@ -13,10 +13,10 @@ quote: Final = quoted
 
 
 class Url(NamedTuple):
-    """One URL of a listener or a member: `scheme://host[path]`.
+    """A listen or advertise URL: `scheme://host[path]`.
 
-    `host` is what stands between `//` and the path: `127.0.0.1:2379`, `[::1]:2379`, or the first part of a socket
-    file's name. `path` is empty except for unix sockets.
+    `host` is the part between `//` and the path: `127.0.0.1:2379`, `[::1]:2379`, or the start of a socket file's name.
+    `path` is empty except for Unix sockets.
     """
 
     scheme: str
@@ -36,7 +36,7 @@ class Url(NamedTuple):
 
     @property
     def socket_path(self) -> str:
-        """The file of a unix socket: host and path of the URL, relative to the working directory if it begins so."""
+        """The path of a Unix socket, which may be relative: the URL's host plus its path."""
         assert self.is_unix
         return self.host + self.path
 
@@ -50,7 +50,7 @@ class Url(NamedTuple):
 
 
 def split_host_port(text: str) -> tuple[str, str] | None:
-    """Take `host:port` or `[v6]:port` apart; None if it has not that form."""
+    """Split `host:port` or `[v6]:port`; None if it is malformed."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or not rest.startswith(":") or ":" in rest[1:] or "[" in host:
@@ -68,7 +68,7 @@ def is_ip(host: str) -> bool:
 
 
 def ip_text(host: str) -> str | None:
-    """An IPv4 or IPv6 address in its usual form: `::1` for `0:0::01`; None if the text is none."""
+    """The canonical form of an IP address (`::1` for `0:0::01`); None if it is not one."""
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             return socket.inet_ntop(family, socket.inet_pton(family, host))
@@ -78,10 +78,7 @@ def ip_text(host: str) -> str | None:
 
 
 def parse_url(text: str) -> Url:
-    """Read one URL of a listener or member.
-
-    Raises ValueError with the text that the reference gives for it (behaviour S22).
-    """
+    """Parse a listen or advertise URL. Raises ValueError with etcd's message (S22)."""
     text = text.strip()
     match = _SPLIT.fullmatch(text)
     assert match is not None, "every part of the pattern is optional"
@@ -112,7 +109,7 @@ def parse_url(text: str) -> Url:
 
 
 def parse_urls(text: str) -> tuple[Url, ...]:
-    """Read a comma-separated list: each URL once, in the order of their texts. Raises ValueError as `parse_url`."""
+    """Parse a comma-separated list, deduplicated and sorted. Raises ValueError as `parse_url`."""
     if not text:
         return ()
     return tuple(sorted({parse_url(part) for part in text.split(",")}, key=str))

@@ -1,7 +1,7 @@
-"""The bytes of WatchResponse, framed for gRPC.
+"""Encodes and frames WatchResponse messages for members and proxies, without protobuf objects.
 
-Events arrive as field 11 of the reply, encoded once for everybody; here the fields before it are put in front of them.
-Fields are written in the order of their numbers, and left out when they are zero or empty, as protobuf does.
+Events arrive as field 11, encoded once for all watchers, and this module prepends the other fields. As in protobuf,
+fields are in numeric order and omitted if zero or empty.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ _CANCEL_REASON: Final = b"\x32"
 _WATCH_ID: Final = b"\x10"
 
 NO_WATCH: Final = -1
-"""The watch id of replies that are about no watch."""
+"""The watch ID of responses that concern no single watch."""
 
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE: Final = "mvcc: watcher range is empty"
-"""Reasons why a create is refused (W5, W7)."""
+"""Reasons for rejecting a create (W5, W7)."""
 
 _PREFIX: Final = struct.Struct(">BI")
 PREFIX_BYTES: Final = _PREFIX.size
 
 CHUNK_BYTES: Final = 64 << 10
-"""So much is framed for a stream before it is asked again whether it can take more; one reply may be larger.
+"""Bytes framed between checks that a stream is writable. A single response may be larger.
 
-Below 128 KiB, where the allocator begins to map fresh pages for each object: 0.03 us per watch, against 0.25 above."""
+From 128 KiB the allocator maps fresh pages for each object, which costs 0.25 us per watch instead of 0.03.
+"""
 
 MAX_SHARED: Final = 16
-"""Framed replies kept for sharing. Lone watches on many streams have few different ids: mostly 0."""
+"""Framed responses cached for sharing. Streams with a single watch use few distinct IDs, mostly 0."""
 
 
 def watch_id_field(watch_id: int) -> bytes:
@@ -45,7 +46,7 @@ def watch_id_field(watch_id: int) -> bytes:
 
 
 class Headers:
-    """Field 1, the ResponseHeader, of one member's replies."""
+    """An encoder for field 1, the ResponseHeader, of one member's responses."""
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self._identity = b"".join(
@@ -69,17 +70,17 @@ class Headers:
 
 
 def canceled(header: bytes, id_field: bytes, reason: str) -> bytes:
-    """The reply that ends a watch."""
+    """The response that cancels a watch."""
     return header + id_field + CANCELED + _reason_field(reason)
 
 
 def canceled_compacted(header: bytes, id_field: bytes, compacted: int) -> bytes:
-    """The reply that ends a watch whose next revision is compacted (W14)."""
+    """The response that cancels a watch whose next revision is compacted (W14)."""
     return header + id_field + CANCELED + _COMPACT_REVISION + varint(compacted)
 
 
 def refused(header: bytes, reason: str) -> bytes:
-    """The reply to a create that is refused (W5, W7, W9, W25)."""
+    """The response that rejects a create (W5, W7, W9, W25)."""
     return header + watch_id_field(NO_WATCH) + CREATED + CANCELED + _reason_field(reason)
 
 
@@ -89,9 +90,9 @@ def _reason_field(reason: str) -> bytes:
 
 
 class Reply:
-    """One reply of events for many watches: the same bytes but for the watch id.
+    """An event response shared by many watches, which differs only in the watch ID.
 
-    `tails` is what follows the id: the events; of a reply in fragments one piece each, all but the last marked.
+    `tails` holds the bytes after the ID: the events, or one item per fragment, all but the last flagged.
     """
 
     __slots__ = ("_framed", "events", "header", "holders", "pieces", "tails")
@@ -102,20 +103,20 @@ class Reply:
         self.events = events
         self.pieces = len(tails)
         self.holders = 0
-        """Registrations that are owed it."""
+        """Registrations that have yet to receive it."""
         self._framed: dict[bytes, bytes] = {}
 
     @property
     def size_bytes(self) -> int:
-        """What it takes in memory."""
+        """Its size in memory."""
         return len(self.header) + sum(map(len, self.tails))
 
     def forget_framed(self) -> None:
-        """Drops what was framed for sharing."""
+        """Clears the cache of framed messages."""
         self._framed.clear()
 
     def framed(self, id_field: bytes) -> bytes:
-        """The messages for one watch; made once for all watches that have the same id on their streams."""
+        """The framed messages for one watch, cached by watch ID."""
         framed = self._framed.get(id_field)
         if framed is None:
             if len(self._framed) >= MAX_SHARED:
@@ -131,10 +132,10 @@ class Reply:
         return b"".join(parts)
 
     def chunks(self, id_fields: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:
-        """The messages for watches whose id fields are equally long: (joined messages, how many watches), in order.
+        """Yields (joined messages, number of watches) in order, for ID fields of equal length.
 
-        What lies between two ids is the same everywhere (the end of one message and the beginning of the next), so
-        a chunk is one `join`: 0.03 us per watch of 300 bytes, against 0.5 us for framing each.
+        The bytes between two IDs are always the same, so a chunk is one `join`: 0.03 us per watch for 300 bytes,
+        against 0.5 us for framing each.
         """
         header = self.header
         size = len(header) + len(id_fields[0])
@@ -150,15 +151,15 @@ class Reply:
                 some = id_fields[at : at + step]
                 yield b"".join((prefix, between.join(some), tail)), len(some)
             return
-        for id_field in id_fields:  # pieces of one reply must follow each other (WE15)
+        for id_field in id_fields:  # a response's fragments must be consecutive (WE15)
             yield self._frame(id_field), 1
 
 
 def split_events(events: bytes, overhead_bytes: int, limit_bytes: int) -> list[bytes]:
-    """The field `events` cut into the tails of fragments (WE14).
+    """Splits the `events` field into fragment tails (WE14).
 
-    A reply (`overhead_bytes` before its events) of `limit_bytes` or more is cut between events, so that each piece
-    stays below the limit; an event that is larger goes alone.
+    A response of `limit_bytes` or more, including `overhead_bytes`, is split between events so that each fragment is
+    below the limit. A larger event gets its own fragment.
     """
     if overhead_bytes + len(events) < limit_bytes:
         return [events]

@@ -1,9 +1,9 @@
-"""Writes kvorum/pb from proto/: the messages' descriptions, and stubs for type checkers.
+"""Generates kvorum/pb from proto/: descriptors, type stubs and the schema of the plain messages.
 
     python -m ops.messages
 
-protoc's own Python asks for a runtime at least as new as itself and puts everything into protobuf's common pool; see
-`kvorum/pb/pool.py` for what is wrong with that.
+protoc's own Python output requires a runtime at least as new as protoc and uses the default descriptor pool; see
+`kvorum/pb/pool.py` for why that is a problem.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PLAIN_RPCS: Final = (
 )
 
 _GENERIC: Final = re.compile(r"(?<=[\[ ])(_Mapping)(?=\])")
-"""protoc leaves out what the mapping maps, for which strict users of the stubs would be blamed."""
+"""protoc omits the type parameters of Mapping, which fails strict type checking for users of the stubs."""
 
 
 def generate(into: Path) -> None:
@@ -55,7 +55,7 @@ def generate(into: Path) -> None:
 
 
 def module(file: FileDescriptorProto) -> str:
-    """The text of a file's module."""
+    """The source of the module for a proto file."""
     for message in file.message_type:
         _drop_json_names(message)
     used = [Path(name).stem for name in file.dependency]
@@ -87,7 +87,7 @@ def plain_schema(descriptors: FileDescriptorSet) -> str:
 
 
 def _drop_json_names(message: DescriptorProto) -> None:
-    """protobuf finds them by itself."""
+    """protobuf derives JSON names automatically."""
     for field in message.field:
         field.ClearField("json_name")
     for nested in message.nested_type:

@@ -1,1 +1,1 @@
-"""What the command-line tools share: commands and flags read as Go's tools read theirs, help, completion, tables."""
+"""The command-line framework: commands and flags compatible with cobra and pflag, help, completion and tables."""

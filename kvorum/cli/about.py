@@ -1,4 +1,4 @@
-"""Commands that every program has: which version it is, and the flags for all of its commands."""
+"""The `version` and `options` subcommands of kvorumctl and kvorumutl."""
 
 import sys
 

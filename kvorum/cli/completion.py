@@ -1,4 +1,4 @@
-"""Completion for shells: a few lines for each, which ask the program itself at each TAB."""
+"""Shell completion for the command-line tools. Each shell's script calls the program for candidates."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ SCRIPTS: Final = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH, "powershell": _POWE
 
 
 def command(program: str) -> Command:
-    """`completion`, as each program has it."""
+    """The `completion` subcommand for a program."""
     return Command(
         "completion",
         "Print a shell completion script.",
@@ -103,13 +103,13 @@ def completion(call: Invocation) -> None:
 
 
 def complete(root: Command, words: Sequence[str]) -> int:
-    """Answer a shell: a line for each candidate, with its help behind a tab."""
+    """Print one candidate per line, followed by a tab and its help."""
     sys.stdout.write("".join(f"{word}\t{help}\n" for word, help in candidates(root, words)))
     return 0
 
 
 def candidates(root: Command, words: Sequence[str]) -> list[tuple[str, str]]:
-    """(word, help) of what the last word can become. Bash gives `--name=value` as three words, the others as one."""
+    """The (word, help) completions of the last word. Only bash splits `--name=value` into three words."""
     *before, last = words or [""]
     if last == "=" and before:
         before, last = [*before, "="], ""
@@ -135,7 +135,7 @@ def candidates(root: Command, words: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _choices(path: Sequence[Command], before: Sequence[str]) -> list[str]:
-    """What the next argument may be, where the command's line of usage has a choice such as `read|write`."""
+    """The values for the next argument, if the usage line lists alternatives such as `read|write`."""
     try:
         place = len(parse(flags_of(path), before).arguments)
     except (BadFlag, HelpRequested):

@@ -1,8 +1,7 @@
-"""Flags as Go's tools read them (its package pflag), without a library that would cost more than most commands do.
+"""A flag parser compatible with Go's pflag. Importing a library would take longer than most commands run.
 
-They may stand anywhere among the arguments, up to a `--`. `--name value` and `--name=value` are the same, `-n value`,
-`-nvalue` and `-n=value` too. A boolean takes a value only behind `=`. A list is separated by commas, and one given
-again is added to.
+Flags may appear anywhere before `--`, as `--name value`, `--name=value`, `-n value`, `-nvalue` or `-n=value`. A boolean
+takes a value only after `=`. Lists are comma-separated, and repeating a list flag appends to it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,7 +17,7 @@ UINT64_MAX: Final = 2**64 - 1
 
 
 class BadFlag(Exception):
-    """A command line that cannot be read, in the words of Go's tools."""
+    """A usage error, worded as pflag words it."""
 
 
 class HelpRequested(Exception):
@@ -26,7 +25,7 @@ class HelpRequested(Exception):
 
 
 class Flag(NamedTuple):
-    """One flag. `kind` is one of the constants below."""
+    """The definition of a flag. `kind` is one of the constants below."""
 
     name: str
     kind: str
@@ -34,11 +33,11 @@ class Flag(NamedTuple):
     help: str
     short: str = ""
     values: tuple[str, ...] = ()
-    """What completion offers."""
+    """Candidates for shell completion."""
 
     @property
     def shown(self) -> str:
-        """The flag's name as errors have it."""
+        """The flag's name in error messages."""
         return f"-{self.short}, --{self.name}" if self.short else f"--{self.name}"
 
 
@@ -53,17 +52,17 @@ DURATION: Final = "duration"
 
 
 def switch(name: str, help: str, default: bool = False, short: str = "") -> Flag:
-    """A boolean."""
+    """A boolean flag."""
     return Flag(name, BOOL, default, help, short)
 
 
 def text(name: str, help: str, default: str = "", short: str = "", values: tuple[str, ...] = ()) -> Flag:
-    """Any text; `values` are offered by completion."""
+    """A string flag. `values` are offered by completion."""
     return Flag(name, STRING, default, help, short, values)
 
 
 def number(name: str, help: str, default: int = 0) -> Flag:
-    """A whole number of 64 bits."""
+    """An int64 flag."""
     return Flag(name, INT, default, help)
 
 
@@ -73,13 +72,13 @@ def duration(name: str, help: str, default_s: int = 0) -> Flag:
 
 
 class ParsedFlags:
-    """What a command line says: its arguments, and the value of each flag."""
+    """A parsed command line: positional arguments and flag values."""
 
     def __init__(self, flags: Iterable[Flag]) -> None:
         self.flags: Mapping[str, Flag] = {flag.name: flag for flag in flags}
         self.arguments: list[str] = []
         self.before_dashes: int | None = None
-        """How many of the arguments stand before `--`; None without one."""
+        """The number of arguments before `--`; None without one."""
         self.changed: set[str] = set()
         """The flags that were given."""
         self._values: dict[str, Any] = {flag.name: flag.default for flag in self.flags.values()}
@@ -88,7 +87,7 @@ class ParsedFlags:
         return self._values[name]
 
     def put(self, flag: Flag, value: str) -> None:
-        """Take a flag's value from its text. Raises ValueError that says what is wrong with it."""
+        """Parse and set a flag's value. Raises ValueError."""
         read = read_value(flag.kind, value)
         if flag.kind == STRINGS and flag.name in self.changed:
             read = (*self._values[flag.name], *read)
@@ -97,7 +96,7 @@ class ParsedFlags:
 
 
 def parse(flags: Iterable[Flag], arguments: Sequence[str]) -> ParsedFlags:
-    """Read a command line. Raises BadFlag and HelpWanted."""
+    """Parse a command line. Raises BadFlag and HelpRequested."""
     given = ParsedFlags(flags)
     shorts = {flag.short: flag for flag in given.flags.values() if flag.short}
     rest = list(reversed(arguments))
@@ -165,7 +164,7 @@ def _put(given: ParsedFlags, flag: Flag, value: str) -> None:
 
 
 def read_value(kind: str, value: str) -> Any:
-    """The value that a text stands for. Raises ValueError in Go's words."""
+    """Parse a flag value. Raises ValueError with Go's error text."""
     if kind == BOOL:
         if value not in _TRUE and value not in _FALSE:
             raise ValueError(f"strconv.ParseBool: parsing {quoted(value)}: invalid syntax")
@@ -200,7 +199,7 @@ def _items(value: str) -> tuple[str, ...]:
 
 
 def read_int(value: str, least: int, most: int, parser: str, base: int = 0) -> int:
-    """A whole number as Go's strconv reads it; with base 0 its form says which. Raises ValueError in Go's words."""
+    """Parse an integer like Go's strconv; base 0 infers the base. Raises ValueError with Go's error text."""
     digits = value[1:] if least < 0 and value[:1] in ("+", "-") else value
     octal = base == 0 and len(digits) > 1 and digits[0] == "0" and digits[1] in "01234567_"
     try:

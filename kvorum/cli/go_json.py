@@ -1,4 +1,4 @@
-"""JSON as Go's encoding/json writes it: no blanks, bytes in base64, of a message only what is set, enums as numbers."""
+"""The tools' JSON output, matching Go's encoding/json: compact, base64 bytes, numeric enums, no unset fields."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _ESCAPES: Final = {
     12: "\\f",
     ord('"'): '\\"',
     ord("\\"): "\\\\",
-    **dict.fromkeys(range(56448, 56576), "\\ufffd"),  # what stands for a byte that is no UTF-8
+    **dict.fromkeys(range(56448, 56576), "\\ufffd"),  # surrogate escapes of non-UTF-8 bytes
 }
 
 Members = Callable[["Message"], "Mapping[str, Any] | None"]
-"""What a message is written as, if not as it is."""
+"""Overrides the JSON fields of a message, or returns None for the default."""
 
 
 def dumps(value: Any, members: Members | None = None) -> str:
-    """A value of mappings, sequences, messages, texts, bytes and numbers as JSON, in one line without its end."""
+    """Serialize mappings, sequences, messages, strings, bytes and numbers as one line of JSON, without a newline."""
     write = _PLAIN.get(type(value))
     if write is not None:
         return write(value)
@@ -56,7 +56,7 @@ def _text(value: str) -> str:
 
 @cache
 def _name(name: str) -> str:
-    """Names come again and again: a list of keys has few."""
+    """An encoded field name, cached because a list of keys repeats the same few."""
     return f"{_text(name)}:"
 
 
@@ -71,8 +71,7 @@ _PLAIN: Final[Mapping[type, Callable[[Any], str]]] = {
 
 @cache
 def _flat(kind: Any) -> tuple[list[str], list[Callable[[Any], str]], Callable[[Any], tuple[Any, ...]]] | None:
-    """How a message is written that has single values alone, such as a key: in less than half the time, since there may
-    be a hundred thousand. None for others."""
+    """A fast path, over twice as fast, for message types with only scalar fields such as KeyValue; None for others."""
     descriptor = getattr(kind, "DESCRIPTOR", None)
     fields = kind.FIELDS.values() if descriptor is None else descriptor.fields
     names = [field.name for field in sorted(fields, key=lambda field: field.number)]
@@ -84,8 +83,7 @@ def _flat(kind: Any) -> tuple[list[str], list[Callable[[Any], str]], Callable[[A
 
 
 def message(value: Message) -> dict[str, Any]:
-    """The members of a message that are set, by their names in the API; one of a choice stands within a member of the
-    choice's name."""
+    """A message's set fields by API name. A oneof field is nested under the oneof's name."""
     found: dict[str, Any] = {}
     for field, item in value.ListFields():
         choice = field.containing_oneof

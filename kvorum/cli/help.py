@@ -1,4 +1,4 @@
-"""Pages of help, made from the commands and their flags."""
+"""Generates --help output from command and flag definitions."""
 
 from collections.abc import Iterable, Sequence
 
@@ -7,7 +7,7 @@ from kvorum.cli.flags import BOOL, DURATION, STRING, STRINGS, Flag
 
 
 def page(path: Sequence[Command]) -> str:
-    """The help of a command or a group: what it does, its commands and flags."""
+    """The full help of a command or group: description, subcommands and flags."""
     command = path[-1]
     parts = [f"{command.help}\n"]
     if command.more:
@@ -22,7 +22,7 @@ def page(path: Sequence[Command]) -> str:
 
 
 def usage(path: Sequence[Command]) -> str:
-    """How a command is called."""
+    """A command's usage line, subcommands and flags."""
     command = path[-1]
     words = [" ".join(one.name for one in path)]
     own = [flag for one in path[1:] for flag in one.flags]

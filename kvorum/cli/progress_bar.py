@@ -1,4 +1,4 @@
-"""A bar for work that people wait for: on a terminal alone, and only once it has taken a second."""
+"""A progress bar for the command-line tools, shown only on a terminal and after one second."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _CLEAR: Final = "\r\x1b[K"
 
 
 class ProgressBar:
-    """`with Progress("restoring", total) as progress: … progress.advance(amount)`; the bar is gone at the end.
+    """A progress bar: `with ProgressBar("restoring", total) as bar: bar.advance(amount)`. It is erased on exit.
 
-    A total of 0 is one that nobody knows: then the bar tells only that the work goes on.
+    A total of 0 means unknown, and the bar then shows only activity.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class ProgressBar:
         self._drawn = False
 
     def advance(self, amount: int) -> None:
-        """So much more is done."""
+        """Adds completed work."""
         self._done += amount
         now = self._now()
         if now >= self._next_at:
@@ -45,7 +45,7 @@ class ProgressBar:
             self._draw(now - self._began)
 
     def close(self) -> None:
-        """Takes the bar away."""
+        """Erases the bar."""
         if self._drawn:
             self._file.write(_CLEAR)
             self._file.flush()

@@ -1,4 +1,4 @@
-"""Texts in double quotes, as Go writes them."""
+"""Quotes strings like Go's strconv.Quote, for output and errors that match etcd's."""
 
 from typing import Final
 
@@ -6,7 +6,7 @@ _NAMED: Final = {7: "\\a", 8: "\\b", 12: "\\f", 10: "\\n", 13: "\\r", 9: "\\t", 
 
 
 def quoted(text: str | bytes) -> str:
-    """A text as a Go literal: what cannot be seen is escaped, bytes that are no UTF-8 are written as `\\xff`."""
+    """A Go string literal, with unprintable characters escaped and non-UTF-8 bytes written as `\\xff`."""
     if isinstance(text, bytes):
         text = text.decode("utf-8", "surrogateescape")
     if text.isprintable() and '"' not in text and "\\" not in text:
@@ -18,7 +18,7 @@ def _escaped(character: str) -> str:
     code = ord(character)
     if code in _NAMED:
         return _NAMED[code]
-    if 0xDC80 <= code <= 0xDCFF:  # what stands for a byte that is no UTF-8
+    if 0xDC80 <= code <= 0xDCFF:  # surrogate escape of a non-UTF-8 byte
         return f"\\x{code - 0xDC00:02x}"
     if character.isprintable():
         return character

@@ -1,4 +1,4 @@
-"""Tables in boxes, and sizes that people read."""
+"""Formats tables and human-readable sizes as etcdctl does."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -7,7 +7,7 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB", "EB")
 
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Rows below their headings, which are put in capitals."""
+    """A boxed table with upper-case headings."""
     names = [heading.upper().replace("_", " ") for heading in headings]
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
     rules = ["─" * (width + 2) for width in widths]

@@ -1,1 +1,1 @@
-"""The web console's files, which members and proxies serve; what they tell the pages is their own affair."""
+"""The web console's static files. Members and proxies serve them and each provide their own data endpoints."""

@@ -1,4 +1,4 @@
-"""Serves the console's files, with the rules that a browser must keep for them."""
+"""Serves the web console's static files with security and caching headers."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ GUARDS: Final = (
     (b"Referrer-Policy", b"no-referrer"),
     (b"Cross-Origin-Opener-Policy", b"same-origin"),
 )
-"""Users' keys and values are shown beside buttons that change them: nothing but the console's own files may run."""
+"""The console displays untrusted keys and values and can modify data, so only its own scripts may run."""
 
 NO_STORE: Final = (b"Cache-Control", b"no-store")
 
 
 class ServerKind(Enum):
-    """Who serves the console: it has the pages for that."""
+    """The kind of server that hosts the console, which determines its pages."""
 
     BY_MEMBER = b"member"
     BY_PROXY = b"proxy"
     TO_TENANTS = b"tenants"
-    """By a proxy whose callers are tenants."""
+    """A multi-tenant proxy."""
 
 
 SERVED: Final = b'data-served="%s"'
-"""Where index.html says it."""
+"""The attribute of index.html that holds the server kind."""
 
 
 class File(NamedTuple):
-    """One file as it is sent; `tag` changes with the content."""
+    """A static file with its content type and ETag."""
 
     type: bytes
     tag: bytes
@@ -59,7 +59,7 @@ class File(NamedTuple):
 
 @cache
 def files(served: ServerKind) -> Mapping[str, File]:
-    """All files by path; read when the first page is asked for."""
+    """All files by URL path, loaded at the first request."""
     found = {}
     for path in FILES.iterdir():
         content = path.read_bytes()
@@ -82,7 +82,7 @@ def redirect_browser(request: Request) -> bool:
 
 
 def send_file(request: Request, served: ServerKind) -> None:
-    """Answers a GET for a path below the root."""
+    """Serves a GET for a path under /console."""
     file = files(served).get(request.path)
     if file is None:
         request.not_found()

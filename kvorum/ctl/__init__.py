@@ -1,1 +1,1 @@
-"""The command `kvorumctl`: all that etcdctl does, read and answered as there, and some more."""
+"""`kvorumctl`, the command-line client: etcdctl's commands, flags and output, plus some extensions."""

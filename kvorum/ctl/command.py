@@ -1,4 +1,4 @@
-"""The program `kvorumctl`."""
+"""The entry point of `kvorumctl`."""
 
 from kvorum.cli.commands import main as run
 from kvorum.ctl.commands import ROOT

@@ -37,7 +37,7 @@ GLOBAL: Final = (
     switch("insecure-discovery", "Accept SRV records of endpoints without TLS.", default=True),
     switch("debug", "Print the effective settings to standard error."),
 )
-"""Flags that all commands take, and that have variables: KVORUMCTL_ENDPOINTS, ETCDCTL_ENDPOINTS."""
+"""Global flags. Each has environment variables, such as KVORUMCTL_ENDPOINTS and ETCDCTL_ENDPOINTS."""
 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 _TABLED: Final = ("simple", "json", "fields", "table")
@@ -155,7 +155,7 @@ _RESTORE: Final = (
     text("initial-advertise-peer-urls", ""),
     switch("skip-hash-check", ""),
 )
-"""What etcdctl took with snapshots before etcdutl did."""
+"""Flags of the snapshot commands that moved from etcdctl to etcdutl."""
 
 _ASK: Final = switch("interactive", "Prompt for the password; if false, read it from standard input.", default=True)
 _NEW_USER: Final = (

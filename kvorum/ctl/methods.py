@@ -1,4 +1,4 @@
-"""The method of the API that a request belongs to."""
+"""Finds the RPC for a kvorumctl request, without importing protobuf for common calls."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 
 class PlainMethod(NamedTuple):
-    """One without protobuf."""
+    """An RPC whose messages come from `kvorum.pb.plain`."""
 
     path: str
     reply: type[plain.Plain]
 
 
 def method_of(request: Message) -> Any:
-    """The unary method that takes this request: a `kvorum.client.api.Method`, or as much of one as a call needs."""
+    """The unary method for this request: a `kvorum.client.api.Method` or a `PlainMethod`."""
     if isinstance(request, plain.Plain):
         name = type(request).__name__.removesuffix("Request")
         return PlainMethod(BY_NAME[name], getattr(plain, f"{name}Response"))

@@ -16,7 +16,7 @@ PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class Sample(NamedTuple):
-    """One line of the page."""
+    """One Prometheus sample."""
 
     name: str
     labels: dict[str, str]
@@ -24,7 +24,7 @@ class Sample(NamedTuple):
 
 
 def parse(page: str) -> list[Sample]:
-    """All samples of a page; lines that are none are left out."""
+    """Parse the Prometheus text format, skipping malformed lines."""
     samples = []
     for line in page.splitlines():
         found = None if line.startswith("#") else _SAMPLE.match(line)
@@ -44,7 +44,7 @@ def total(samples: Iterable[Sample], name: str, **labels: str) -> float:
 
 
 def read_metrics(endpoint: str, context: SSLContext | None, timeout_s: float) -> list[Sample]:
-    """The page of a member at one of its client URLs. Raises OSError, also for an answer that is none."""
+    """Fetch a member's metrics from a client URL. Raises OSError, also for an invalid HTTP response."""
     from http.client import HTTPException
     from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 

@@ -1,4 +1,4 @@
-"""What a command works with: what the command line says, the cluster, and the output in the format that is wanted."""
+"""The context of a kvorumctl command: its settings, cluster connection and output format."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ C = TypeVar("C")
 
 REQUEST_BYTES: Final = 2 * 1024 * 1024
 REPLY_BYTES: Final = 2**31 - 1
-"""What a message may have unless a flag says otherwise."""
+"""Default message size limits."""
 
 PING_INTERVAL_MIN_S: Final = 10.0
 PING_TIMEOUT_S: Final = 20.0
-"""Go's library pings no more often, and waits so long if it is told nothing."""
+"""grpc-go's minimum ping interval and default ping timeout."""
 
 
 class LoginRefused(CommandFailed):
-    """The server knows no such user with this password: nothing else will be answered."""
+    """Authentication failed, so no other request can succeed."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, EXIT_NO_LOGIN)
 
 
 class Session:
-    """One command under way. The cluster is asked for nothing before `client` is used."""
+    """The context of one running command. It sends no request before `client` is used."""
 
     def __init__(self, call: Invocation, *, patient: bool = False) -> None:
-        """`patient`: the command takes as long as it takes, unless --command-timeout says otherwise."""
+        """`patient` disables the timeout unless --command-timeout is set explicitly."""
         self.given = call.given
         self.command = call.command
         for warning in apply_environment(self.given, flags_of(call.path[:-1]), os.environ):
@@ -54,12 +54,12 @@ class Session:
         self.style = Style(self.given["hex"], values_alone, self._on_terminal and has_colours(sys.stdout))
         unlimited = patient and "command-timeout" not in self.given.changed
         self.timeout_s: float | None = None if unlimited else _seconds(self.given["command-timeout"])
-        """For one request."""
+        """The timeout per request."""
 
     # The cluster.
 
     def check_format(self) -> None:
-        """Refuse a format before anything is done."""
+        """Reject an unsupported output format before the command has any effect."""
         if self.format not in ALL_FORMATS:
             raise CommandFailed("unsupported output format", EXIT_BAD_FORMAT)
         if self.command.formats and self.format not in self.command.formats:
@@ -67,7 +67,7 @@ class Session:
 
     @cached_property
     def connected(self) -> Client:
-        """The way to the cluster."""
+        """The client, not yet authenticated."""
         self.check_format()
         from kvorum import Client
 
@@ -75,7 +75,7 @@ class Session:
 
     @property
     def client(self) -> Client:
-        """The same, logged in if there is a user. Raises Failed."""
+        """The client, authenticated if a user is set. Raises CommandFailed."""
         client = self.connected
         if self.user is not None:
             from kvorum import EtcdError
@@ -87,7 +87,7 @@ class Session:
         return client
 
     async def log_in(self, client: AsyncClient) -> None:
-        """The same for an asynchronous client. Raises Failed."""
+        """Authenticate an asynchronous client. Raises CommandFailed."""
         from kvorum import EtcdError
 
         try:
@@ -101,7 +101,7 @@ class Session:
 
     @property
     def limits(self) -> ClientLimits:
-        """Those of a connection."""
+        """The connection limits."""
         from kvorum.wire.limits import ClientLimits
 
         return ClientLimits(
@@ -112,7 +112,7 @@ class Session:
         )
 
     def _debug(self) -> None:
-        """Tell what is set, and let the client library say what it does."""
+        """Print the settings and enable the client's debug logging."""
         import logging
 
         say_settings(self.given, GLOBAL)
@@ -122,7 +122,7 @@ class Session:
 
     @property
     def access(self) -> dict[str, Any]:
-        """What a client is made with."""
+        """Keyword arguments for creating a client."""
         if self.given["debug"]:
             self._debug()
         given = access(self.endpoints, self.tls, self.user, self.timeout_s, self.limits)
@@ -135,12 +135,12 @@ class Session:
 
     @cached_property
     def user(self) -> User | None:
-        """See `user_of`, which may ask for a password: once."""
+        """The result of `user_of`, cached so that it prompts only once."""
         return user_of(self.given)
 
     @cached_property
     def endpoints(self) -> tuple[str, ...]:
-        """Where the cluster is: what a domain says, else what the command line does."""
+        """The endpoints from SRV discovery, or else from the flags."""
         given = self.given
         if given["discovery-srv"] and not (given.flags.get("cluster") and given["cluster"]):
             found = discovered(given["discovery-srv"], given["discovery-srv-name"], given["insecure-discovery"])
@@ -152,7 +152,7 @@ class Session:
         return found
 
     def ask(self, request: Message, code: int = EXIT_FAILED, endpoint: str | None = None) -> Any:
-        """The reply to a request of the API; `code` is what the command ends with if it fails."""
+        """Send a request and return its response. `code` is the exit code on failure."""
         self.check_format()
         from kvorum import EtcdError
         from kvorum.ctl.methods import method_of
@@ -170,11 +170,11 @@ class Session:
     # The output.
 
     def write(self, text: str | bytes) -> None:
-        """To standard output."""
+        """Write to standard output."""
         sys.stdout.buffer.write(text if isinstance(text, bytes) else text.encode("utf-8", "surrogateescape"))
 
     def flush(self) -> None:
-        """Let whoever reads our output have it now."""
+        """Flush standard output."""
         sys.stdout.buffer.flush()
 
     def show(
@@ -187,10 +187,10 @@ class Session:
         json: Any = ...,
         members: Members | None = None,
     ) -> None:
-        """Write a reply in the format that is wanted.
+        """Print a response in the selected format.
 
-        `table` has headings and rows, which a terminal gets in columns unless --write-out is given. Without `fields`
-        these are the reply's header; without `json` it is the message itself, as `members` writes it.
+        `table` has headings and rows, shown as columns on a terminal unless --write-out is set. `fields` defaults to
+        the response header, and `json` to the message as `members` renders it.
         """
         if self.format == "json":
             self.write(dumps(reply if json is ... else json, members) + "\n")
@@ -215,18 +215,18 @@ class Session:
 
 
 def _seconds(duration_ns: int) -> float:
-    """Of a flag; a time that is over before it has begun is none."""
+    """A duration flag in seconds, never negative."""
     return max(0, duration_ns) / 1e9
 
 
 def access(
     endpoints: tuple[str, ...], tls: Tls | None, user: User | None, timeout_s: float | None, limits: ClientLimits
 ) -> dict[str, Any]:
-    """What a client is made with."""
+    """Keyword arguments for creating a client."""
     from kvorum import TLS
 
     if all(endpoint.startswith("http:") for endpoint in endpoints):
-        tls = None  # as the URLs say
+        tls = None  # the URL schemes decide
     return {
         "endpoints": endpoints,
         "tls": TLS(tls.ca or None, tls.certificate or None, tls.key or None, verify=tls.verify) if tls else None,
@@ -238,7 +238,7 @@ def access(
 
 
 def connect(kind: type[C], given: dict[str, Any]) -> C:
-    """A client of this kind. Raises Failed for what cannot be meant."""
+    """Create a client of this class. Raises CommandFailed for invalid settings."""
     try:
         return kind(**given)
     except (ValueError, OSError) as error:
@@ -246,7 +246,7 @@ def connect(kind: type[C], given: dict[str, Any]) -> C:
 
 
 def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
-    """The endpoints that a domain names; none when it names none. Raises Failed."""
+    """The endpoints in a domain's SRV records, if any. Raises CommandFailed."""
     from kvorum.net.resolver import ResolveFailed
     from kvorum.net.srv import client_services, srv_records
 
@@ -264,7 +264,7 @@ def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
 
 
 def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
-    """What a request ended with, in etcdctl's words."""
+    """Convert a client error to etcdctl's wording."""
     from kvorum import LoginFailed, Unavailable
     from kvorum.errors import CODE_NAMES, Code
 
@@ -273,13 +273,13 @@ def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
     if error.code == Code.DEADLINE_EXCEEDED or (isinstance(error, Unavailable) and not error.endpoint):
         return CommandFailed(TIME_OUT, code, f"{error.message}. Is the cluster running, and are --endpoints right?")
     text = error.message
-    if not text.startswith("etcdserver: ") and not isinstance(error, Unavailable):  # which says what is in the way
+    if not text.startswith("etcdserver: ") and not isinstance(error, Unavailable):  # which names the cause
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
     return CommandFailed(text, code, "The write may have been applied: check before you retry." * error.maybe_applied)
 
 
 def _grpc_error(code: str, text: str) -> str:
-    """What is no error of etcd's, as Go's library has it."""
+    """Format a non-etcd error as grpc-go does."""
     return f"rpc error: code = {code} desc = {text}"
 
 

@@ -1,4 +1,4 @@
-"""What the flags for all commands say, with the variables that stand in for them."""
+"""Resolves kvorumctl's global flags and environment variables into credentials and TLS settings."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.flags import STRING, Flag, ParsedFlags
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
-"""Of variables, ours first."""
+"""Environment variable prefixes, in order of precedence."""
 
 EXIT_NO_LOGIN: Final = 2
 
 TIME_OUT: Final = "context deadline exceeded"
-"""As etcdctl says that the time of --command-timeout is over."""
+"""etcdctl's error when --command-timeout expires."""
 
 OTHERS: Final = ("API", "WATCH_KEY", "WATCH_RANGE_END")
-"""Variables that are no flag's: the API has no other version any more, and `watch` reads the others."""
+"""Variables without a flag: API is obsolete, and `watch` reads the others."""
 
 
 def variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:
-    """The variable of a flag."""
+    """The environment variable for a flag."""
     return prefix + flag.name.upper().replace("-", "_")
 
 
 def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
-    """Take from variables what the command line does not say; gives warnings.
+    """Fill unset flags from the environment, and return warnings.
 
-    A flag beats our variable. Beside one of etcdctl's it is refused, as there: that a script has both is a mistake.
+    A flag overrides its KVORUMCTL_ variable. Combining it with its ETCDCTL_ variable is an error, as in etcdctl.
     """
     warnings: list[str] = []
     known = {prefix + name for prefix in PREFIXES for name in OTHERS}
@@ -53,14 +53,14 @@ def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Ma
 
 
 class User(NamedTuple):
-    """Who logs in."""
+    """A user name and password."""
 
     name: str
     password: str
 
 
 class Tls(NamedTuple):
-    """How servers and we are known to each other; empty paths are not given."""
+    """Client TLS settings. An empty path means unset."""
 
     ca: str
     certificate: str
@@ -69,7 +69,7 @@ class Tls(NamedTuple):
 
 
 def tls_of(given: ParsedFlags) -> Tls | None:
-    """The certificates to use; None to speak without, but where an endpoint's URL says https."""
+    """The TLS settings, or None to use TLS only for https endpoints."""
     for name in ("cert", "key", "cacert"):
         if name in given.changed and not given[name]:
             raise CommandFailed(f"empty string is passed to --{name} option", EXIT_BAD_ARGUMENTS)
@@ -83,12 +83,12 @@ def tls_of(given: ParsedFlags) -> Tls | None:
 
 
 def user_of(given: ParsedFlags) -> User | None:
-    """Who logs in; asks for a password that is missing."""
+    """The user to authenticate as. Prompts for a missing password."""
     return None if given["auth-jwt-token"] else user_from(given["user"], given["password"], "Password: ")
 
 
 def user_from(text: str, password: str, prompt: str) -> User | None:
-    """`NAME:PASSWORD`, or with a password beside it the name alone."""
+    """Parse `NAME:PASSWORD`, or only a name if the password is given separately."""
     if not text:
         return None
     if password:
@@ -102,7 +102,7 @@ def user_from(text: str, password: str, prompt: str) -> User | None:
 
 
 def say_settings(given: ParsedFlags, flags: tuple[Flag, ...]) -> None:
-    """For --debug: what holds, without secrets."""
+    """Print the effective settings for --debug, without secrets."""
     for flag in sorted(flags):
         value = given[flag.name]
         if flag.name in ("password", "auth-jwt-token") and value:
@@ -113,7 +113,7 @@ def say_settings(given: ParsedFlags, flags: tuple[Flag, ...]) -> None:
 
 
 def shown(flag: Flag, value: object) -> str:
-    """A flag's value as one could write it."""
+    """A flag's value in command-line syntax."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, tuple):

@@ -1,4 +1,4 @@
-"""Signals that end what a command waits for, and let it tidy up."""
+"""Turns SIGINT and SIGTERM into an exception, so that kvorumctl commands can clean up."""
 
 import signal
 from collections.abc import Iterator
@@ -7,12 +7,12 @@ from typing import NoReturn
 
 
 class Stopped(BaseException):
-    """A signal has come."""
+    """The command was interrupted by a signal."""
 
 
 @contextmanager
 def stoppable() -> Iterator[None]:
-    """SIGINT and SIGTERM raise Stopped, in whatever the block waits for."""
+    """Within the block, SIGINT and SIGTERM raise Stopped."""
 
     def stop(_number: int, _frame: object) -> NoReturn:
         raise Stopped

@@ -1,4 +1,4 @@
-"""What unary and streaming calls of the JSON gateway share: headers in, statuses and errors out, the limits."""
+"""Header conversion, error responses and limits shared by the JSON gateway's unary and streaming calls."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ HTTP_STATUS: Final = {
 """The HTTP status by the gRPC code (J15)."""
 
 REPLY_HEADERS: Final[Fields] = (JSON, (b"Grpc-Metadata-Content-Type", b"application/grpc"))
-"""What every reply begins with (J13)."""
+"""The headers of every response (J13)."""
 
 _METADATA_PREFIX: Final = b"grpc-metadata-"
 _KEPT: Final = (b"authorization", b"traceparent", b"tracestate")
@@ -47,7 +47,7 @@ _LINE_BREAKS: Final = re.compile(r"[\r\n]+")
 
 
 class JsonHead(NamedTuple):
-    """What services see of a call's headers (J21, J22), as `kvorum.wire` gives it for gRPC."""
+    """A JSON call's headers in the form that services get from `kvorum.wire` for gRPC (J21, J22)."""
 
     path: str
     metadata: grpc.Metadata
@@ -56,7 +56,7 @@ class JsonHead(NamedTuple):
 
 
 class Traffic:
-    """The bytes of messages to and from calls, for the metrics: as if they had come by gRPC."""
+    """Byte counters for the metrics. Messages count with their gRPC size."""
 
     __slots__ = ("received_bytes", "sent_bytes")
 
@@ -66,12 +66,12 @@ class Traffic:
 
 
 THREAD_BYTES: Final = 64 * 1024
-"""Replies above this size become JSON in the side thread: 64 KiB of small keys take 1.3 ms, 10,000 keys 30 ms. What
-the thread cannot yield, since it is one call of a library, takes 1 ms of these 30."""
+"""Larger responses are converted to JSON in a thread: 64 KiB of small keys take 1.3 ms, and 10,000 keys 30 ms, of which
+one library call holds the GIL for 1 ms."""
 
 
 class CallSettings(NamedTuple):
-    """What every call is bound to. `message_bytes` bounds one request message, as it does on gRPC (P4)."""
+    """Settings shared by all JSON calls. `message_bytes` limits a request message, as in gRPC (P4)."""
 
     call_later: CallLater
     run_in_thread: RunInThread
@@ -80,15 +80,12 @@ class CallSettings(NamedTuple):
 
     @property
     def text_bytes(self) -> int:
-        """The most JSON that one message may be: base64 takes 4/3; the same with every octet escaped takes more."""
+        """The maximum JSON size of a message, allowing for base64 (4/3) and escapes."""
         return 2 * self.message_bytes + 65_536
 
 
 def request_message(objects: JsonObjects, route: JsonRoute) -> bytes:
-    """The message that a complete body of a non-streaming request gives: its first object (J9, J10).
-
-    Raises JsonError.
-    """
+    """Converts the first object in a unary request's body to protobuf (J9, J10). Raises JsonError."""
     message = route.request()
     text = objects.next()
     if text is not None:
@@ -99,15 +96,14 @@ def request_message(objects: JsonObjects, route: JsonRoute) -> bytes:
 
 
 def too_large(size_bytes: int, limit_bytes: int) -> tuple[int, str]:
-    """How a request over the limit of messages ends (P4)."""
+    """The status for an oversized request (P4)."""
     return Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size_bytes} vs. {limit_bytes})"
 
 
 def metadata_of(headers: Fields) -> grpc.Metadata:
-    """The gRPC metadata that HTTP headers become: `Authorization`, the caller's trace (HT28), and what begins with
-    `Grpc-Metadata-`.
+    """Converts `Authorization`, trace context (HT28) and `Grpc-Metadata-*` headers to gRPC metadata.
 
-    Raises ValueError with the name of a `-bin` header that is no base64.
+    Raises ValueError with the name of a `-bin` header that is not valid base64.
     """
     fields = []
     for name, value in headers:
@@ -124,7 +120,7 @@ def status_of(code: int) -> int:
 
 
 def refuse(request: Request, code: int, text: str) -> None:
-    """Answers with an error (J14)."""
+    """Sends an error response (J14)."""
     headers: tuple[tuple[bytes, bytes], ...] = (JSON,)
     if code == Code.UNAUTHENTICATED:
         headers = (JSON, (b"WWW-Authenticate", _LINE_BREAKS.sub(" ", text).encode("ascii", "replace")))

@@ -1,8 +1,8 @@
-"""The JSON gateway: POST /v3/... with a JSON body is the gRPC call of the same name (J1-J26).
+"""The JSON gateway: serves POST /v3/... as the corresponding gRPC call (J1-J26).
 
-It calls the services' own handlers in place of the wire: for a unary call it is the sink that gets the answer, for
-a stream the stream object. Its marshalling is `json_messages`, its paths `json_routes`, its streams `json_stream`,
-its WebSockets `json_socket`. Calls count as gRPC calls do, as at the reference, whose gateway is a gRPC client.
+It calls the services' handlers directly, acting as their response sink or stream. See `messages` for marshalling,
+`routes` for paths, `stream` for streaming and `socket` for WebSockets. Calls count in the gRPC metrics, as in etcd,
+whose gateway is a gRPC client.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ BETA_PREFIX: Final = "/v3beta/"
 NAME_IGNORED: Final = (
     "CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 )
-"""The answer to clients who would be another user here than by gRPC (A56)."""
+"""The error for clients whose certificate would authenticate them over gRPC but not here (A56)."""
 
 
 class JsonGateway:
-    """Serves the paths below /v3/. `message_bytes` bounds one request message, as it does on gRPC (P4)."""
+    """The HTTP handler for /v3/. `message_bytes` limits a request message, as in gRPC (P4)."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class JsonGateway:
         message_bytes: int,
         names_are_users: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`names_are_users` tells whether calls by gRPC now have the user that their client's certificate names."""
+        """`names_are_users` returns whether gRPC clients are currently authenticated by their certificate's CN."""
         self._names_are_users = names_are_users
         self.routes: dict[str, CountedRoute] = {path: UnaryRoute(path, handler) for path, handler in unary.items()}
         """The calls that are served, by gRPC path, with their counts."""
@@ -128,13 +128,13 @@ class JsonGateway:
 def _asks_for_socket(request: Request) -> bool:
     if request.header(b"upgrade") is None:
         return False
-    from kvorum.json.socket import asks_for_socket  # its library is large, and most members never need it
+    from kvorum.json.socket import asks_for_socket  # imports a large, rarely needed library
 
     return asks_for_socket(request.exchange.headers)
 
 
 class JsonCall:
-    """One unary call: gathers the body, calls the handler, answers once. It is the sink that handlers answer to."""
+    """One unary JSON call. It reads the body, invokes the handler and acts as its response sink."""
 
     __slots__ = (
         "_answered",
@@ -166,7 +166,7 @@ class JsonCall:
         self.peer = request.exchange.peer
 
     def begin(self) -> None:
-        """Starts the deadline, and the reading of the body."""
+        """Starts the deadline timer and reads the body."""
         if self._head.timeout_s is not None:
             self._timer = self._terms.call_later(self._head.timeout_s, self._on_deadline)
         self._request.exchange.stream_body(self._on_body, self._on_body_end)
@@ -193,12 +193,12 @@ class JsonCall:
         else:
             self._served.received += 1
             self._terms.traffic.received_bytes += len(message)
-            # the services' handlers know no wire: a sink is all they need of the connection
+            # Handlers need only a response sink, not a real connection.
             self._served.handler(self, 0, self._head, message)  # type: ignore[arg-type]
 
     @property
     def connection(self) -> Exchange:
-        """What the call runs on."""
+        """The call's HTTP exchange."""
         return self._request.exchange
 
     def reply(self, _token: int, message: bytes) -> None:
@@ -215,7 +215,7 @@ class JsonCall:
             self._respond(json_messages.encode(self._route.reply.FromString(message)))
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """The call ended with a gRPC status."""
+        """The call failed with a gRPC status."""
         if not self._answered:
             self._end()
             if self._called:
@@ -246,7 +246,7 @@ class JsonCall:
 
     def _end(self) -> None:
         self._answered = True
-        self._gone = None  # it refers to this call, and nobody collects cycles here
+        self._gone = None  # break the reference cycle, which would never be collected
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

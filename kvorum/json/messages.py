@@ -1,8 +1,8 @@
-"""Messages of the API as JSON and back (J1-J8): the JSON mapping of proto3, with the rules of Go's protojson.
+"""Converts API messages to and from JSON (J1-J8), following the proto3 mapping of Go's protojson.
 
-Beside google.protobuf.json_format this refuses what protojson refuses (bytes that are no base64, names of enum values
-that do not exist, `1_000` as a number), and looks up what a field needs once per type: a reply of 100 keys is encoded
-in 280 instead of 470 us, a put decoded in 3 instead of 12.
+Unlike google.protobuf.json_format, it rejects what protojson rejects (invalid base64, unknown enum names, `1_000` as a
+number) and caches field information per type. Encoding 100 keys takes 280 us instead of 470, and decoding a put 3 us
+instead of 12.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from kvorum.pb.pool import is_repeated
 
 MAX_DEPTH: Final = 100
-"""Messages within messages, as the binary decoder allows."""
+"""Maximum message nesting, as in the binary decoder."""
 
 _INTEGER: Final = re.compile(r"-?(0|[1-9][0-9]{0,19})", re.ASCII)
 _EXACT_FLOAT: Final = 2.0**53
@@ -32,7 +32,7 @@ _UNSIGNED_32: Final = frozenset((FieldDescriptor.TYPE_UINT32, FieldDescriptor.TY
 
 
 class JsonError(ValueError):
-    """Text that is no JSON, or no message of the type asked for; the text goes to the client."""
+    """The input is not valid JSON or does not match the message type. The error text is sent to the client."""
 
 
 class _Field(NamedTuple):
@@ -49,7 +49,7 @@ _BY_NUMBER: Final[dict[type[Message], dict[int, _Field]]] = {}
 
 
 def encode(message: Message) -> bytes:
-    """The message as JSON: names as in the .proto files, zero fields left out, no blanks, no newline at the end."""
+    """The message as compact JSON with .proto field names, without zero fields or a trailing newline."""
     return orjson.dumps(to_dict(message))
 
 
@@ -209,7 +209,7 @@ def _integer(value: Any) -> int:
         return value
     if isinstance(value, str) and _INTEGER.fullmatch(value):
         return int(value)
-    # a float that is whole is a number like any other; beyond 2^53 its last digits may have been lost
+    # Integral floats are accepted up to 2^53, beyond which they may have lost precision.
     if isinstance(value, float) and value.is_integer() and abs(value) < _EXACT_FLOAT:
         return int(value)
     raise ValueError("expected an integer in range")

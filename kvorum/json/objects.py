@@ -1,4 +1,4 @@
-"""Takes the JSON objects out of a stream of bytes: a streaming call's body holds any number, split anywhere."""
+"""Splits the body of a streaming JSON gateway call into objects, across arbitrary chunk boundaries."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _IN_STRING: Final = re.compile(rb'["\\]')
 
 
 class JsonObjects:
-    """`feed` bytes, take `next` objects. Holds at most one unfinished object of `limit_bytes` beside the last chunk.
+    """An incremental splitter of JSON objects. It buffers the last chunk and a partial object of up to `limit_bytes`.
 
-    It finds where an object ends; whether it is valid JSON is for the parser to say.
+    It only finds object boundaries and leaves validation to the parser.
     """
 
     __slots__ = ("_at", "_buffer", "_depth", "_in_string", "limit_bytes")
@@ -23,22 +23,22 @@ class JsonObjects:
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self._buffer = bytearray()
-        self._at = 0  # what lies before is scanned
+        self._at = 0  # scan offset
         self._depth = 0
         self._in_string = False
 
     def feed(self, chunk: bytes) -> None:
-        """More of the body."""
+        """Appends a chunk of the body."""
         self._buffer += chunk
 
     @property
     def buffered_bytes(self) -> int:
-        """What is fed and not taken."""
+        """Bytes fed but not yet consumed."""
         return len(self._buffer)
 
     @property
     def pending(self) -> bool:
-        """Whether anything but blanks is left, such as an object that never ended."""
+        """Whether anything but whitespace remains, such as an unterminated object."""
         return self._blanks() < len(self._buffer)
 
     def next(self) -> bytes | None:
@@ -67,7 +67,7 @@ class JsonObjects:
             if octet == 0x22:
                 in_string = not in_string
             elif octet == 0x5C:
-                if at == len(buffer):  # the escaped octet is yet to come
+                if at == len(buffer):  # the escaped byte has not arrived yet
                     at -= 1
                     break
                 at += 1

@@ -1,4 +1,4 @@
-"""The HTTP paths of the JSON gateway, and the calls behind them."""
+"""Maps the JSON gateway's HTTP paths to RPCs and their message types."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvorum.pb import election_pb2, lock_pb2, rpc_pb2
 
 
 class JsonRoute(NamedTuple):
-    """One call: its gRPC path, the types of its messages, and which sides of it stream."""
+    """An RPC's gRPC path, message types and streaming directions."""
 
     path: str
     request: type[Message]
@@ -38,7 +38,7 @@ def _methods() -> dict[str, JsonRoute]:
 
 
 METHODS: Final = _methods()
-"""gRPC path -> every method of the API's services; the metrics count by them too."""
+"""All RPCs by gRPC path. Also used for metric labels."""
 
 ROUTES: Final = {http_path: METHODS[path] for http_path, path in JSON_PATHS.items()}
-"""HTTP path -> the call."""
+"""RPCs by HTTP path."""

@@ -1,7 +1,7 @@
-"""A WebSocket on a /v3 path (J27, RFC 6455): a call's JSON objects as messages, in both directions.
+"""WebSocket transport for the JSON gateway (J27, RFC 6455).
 
-To the gateway it is the exchange of a POST: each message goes into the body, each line of the reply is a message.
-Frames are wsproto's; the handshake has been parsed by the wire, so only its answer is computed here.
+The gateway sees a POST: incoming messages form the body, and each response line becomes a message. wsproto does the
+framing. `kvorum.wire` has parsed the handshake request, so only the response is built here.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from kvorum.wire.exchange import Exchange, Fields, field_values
 VERSION: Final = "13"
 
 MOST_UNSENT_BYTES: Final = 32 << 20
-"""Replies that wait for the socket because their sender does not heed `writable`. At it: the connection is aborted."""
+"""Limit on responses buffered for a sender that ignores `writable`. Exceeding it aborts the connection."""
 
 CLOSE_WAIT_S: Final = 2.0
-"""From our close frame to the client's. At it: the connection is aborted."""
+"""Time to wait for the client's close frame before aborting the connection."""
 
 _BEARER: Final = "bearer"
 
 
 class BadHandshakeError(Exception):
-    """A request for a WebSocket that cannot be had: the HTTP status and text."""
+    """An invalid WebSocket handshake, with the HTTP status and text to return."""
 
 
 def asks_for_socket(headers: Fields) -> bool:
-    """Whether a request wants its connection to become a WebSocket; else it is a plain one."""
+    """Whether the request is a WebSocket upgrade."""
     return "websocket" in _tokens(headers, b"upgrade") and "upgrade" in _tokens(headers, b"connection")
 
 
 def accept(exchange: Exchange) -> Fields:
-    """The headers of the 101 that answers a handshake. Raises BadHandshakeError (RFC 6455, section 4.2)."""
+    """The headers of the 101 response. Raises BadHandshakeError (RFC 6455, section 4.2)."""
     headers = exchange.headers
     keys = [value for name, value in headers if name == b"sec-websocket-key"]
     if exchange.method != "GET":
@@ -57,8 +57,8 @@ def accept(exchange: Exchange) -> Fields:
 
 
 def call_headers(headers: Fields) -> list[tuple[bytes, bytes]]:
-    """The headers of the call. A token in the cookie `token`, else in `Sec-WebSocket-Protocol: Bearer, TOKEN`, takes
-    the place of `Authorization`, which no browser lets a script set."""
+    """The call's headers. Browser scripts cannot set `Authorization`, so it is taken from the `token` cookie, or else
+    from `Sec-WebSocket-Protocol: Bearer, TOKEN`."""
     token = ""
     offered = [part.strip() for value in field_values(headers, b"sec-websocket-protocol") for part in value.split(",")]
     if len(offered) > 1 and offered[0].lower() == _BEARER:
@@ -80,7 +80,7 @@ def _tokens(headers: Fields, name: bytes) -> list[str]:
 
 
 class JsonSocket(asyncio.Protocol):
-    """The protocol of a connection after its switch, and the exchange of the one call on it; see Exchange."""
+    """The protocol of an upgraded connection, and the `Exchange` for its single call."""
 
     method = "POST"
 
@@ -93,8 +93,8 @@ class JsonSocket(asyncio.Protocol):
         one_message: bool,
         limit_bytes: int,
     ) -> None:
-        """`begin` starts the call once the connection is ours. With `one_message` the body ends after the first: the
-        client of a call that does not stream cannot say so. A message may have `limit_bytes`."""
+        """`begin` starts the call after the upgrade. `one_message` ends the body after the first message, since the
+        client cannot half-close. `limit_bytes` is the maximum message size."""
         self.target = handshake.target
         self.peer = handshake.peer
         self.peer_common_name = handshake.peer_common_name
@@ -113,16 +113,16 @@ class JsonSocket(asyncio.Protocol):
         self._on_chunk: Callable[[bytes], None] | None = None
         self._on_end: Callable[[], None] | None = None
 
-    # what the transport tells
+    # Transport callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclasses of asyncio's, but have the same methods
+        # uvloop's transports have asyncio's methods but do not subclass its types.
         self._transport = cast(asyncio.Transport, transport)
         self._begin(self)
 
     def data_received(self, data: bytes) -> None:
         if self._socket.state not in (ConnectionState.OPEN, ConnectionState.LOCAL_CLOSING):
-            return  # what follows a close frame means nothing
+            return  # ignore data after a close frame
         self._socket.receive_data(data)
         for event in self._socket.events():
             self._on_event(event)
@@ -142,7 +142,7 @@ class JsonSocket(asyncio.Protocol):
         if self.on_writable is not None:
             self.on_writable()
 
-    # what the call does
+    # The `Exchange` interface.
 
     @property
     def writable(self) -> bool:
@@ -155,7 +155,7 @@ class JsonSocket(asyncio.Protocol):
         self._on_end = on_end
 
     def pause_reading(self) -> None:
-        """See Exchange. Pings are not answered either: they wait behind the message that nobody takes."""
+        """See Exchange. This also delays pongs, because pings queue behind the unread message."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
 
@@ -170,7 +170,7 @@ class JsonSocket(asyncio.Protocol):
         self.finish()
 
     def start(self, _status: int, _headers: Fields) -> None:
-        """See Exchange: nothing, the reply to the handshake was the head."""
+        """See Exchange. A no-op: the handshake already sent the response headers."""
 
     def write(self, chunk: bytes) -> None:
         """See Exchange: one message per line."""
@@ -185,10 +185,10 @@ class JsonSocket(asyncio.Protocol):
         self._close(CloseReason.NORMAL_CLOSURE)
 
     def switch(self, _headers: Fields, _protocol: asyncio.Protocol) -> bool:
-        """See Exchange: never, this connection has been switched already."""
+        """See Exchange. Always fails, because the connection is already upgraded."""
         return False
 
-    # inside
+    # Internals.
 
     def _on_event(self, event: Event) -> None:
         match event:
@@ -200,12 +200,12 @@ class JsonSocket(asyncio.Protocol):
             case CloseConnection():
                 self._on_close(event)
             case _:
-                pass  # a pong is only an answer
+                pass  # a pong needs no response
 
     def _on_message(self, event: TextMessage | BytesMessage) -> None:
         """A message, or the next part of one."""
         if self._on_chunk is None:
-            return  # the call has ended, or wants no more
+            return  # the call has finished or takes no more input
         data = event.data.encode() if isinstance(event, TextMessage) else bytes(event.data)
         self._message_bytes += len(data)
         if self._message_bytes > self._limit_bytes:
@@ -219,13 +219,13 @@ class JsonSocket(asyncio.Protocol):
         on_chunk, on_end = self._on_chunk, self._on_end
         if on_chunk is None or on_end is None:
             return
-        on_chunk(b"\n")  # so that two messages are never one number or name
+        on_chunk(b"\n")  # keeps tokens of adjacent messages apart
         if self._one_message:
             self._on_chunk = self._on_end = None
             on_end()
 
     def _on_close(self, event: CloseConnection) -> None:
-        """The client's close frame, or what it sent is no WebSocket's; then `event` says why, and is ours to send."""
+        """Handles the client's close frame, or a protocol error, for which `event` is the close frame to send."""
         self._leave()
         if self._socket.state is ConnectionState.OPEN:
             self._close(event.code, event.reason or "")
@@ -251,7 +251,7 @@ class JsonSocket(asyncio.Protocol):
                 transport.abort()
 
     def _leave(self) -> None:
-        """The client is gone, or must go: the call hears it once."""
+        """Notifies the call, once, that the client is disconnected or being dropped."""
         on_disconnect = self.on_disconnect
         self._forget_call()
         if on_disconnect is not None:

@@ -1,4 +1,4 @@
-"""A streaming call of the JSON gateway: the request's body holds JSON objects, the reply is a line per message."""
+"""Streaming calls in the JSON gateway: a sequence of JSON objects in, one line per message out."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from kvorum.wire.limits import ServerLimits
 from kvorum.wire.routes import CancelReason, StreamHandler, StreamRoute
 
 QUEUE_BYTES: Final = ServerLimits().stream_queue_bytes
-"""Messages that wait to become JSON because the service does not heed `writable`. At it: RESOURCE_EXHAUSTED."""
+"""Limit on messages queued by a service that ignores `writable`. Exceeding it fails with RESOURCE_EXHAUSTED."""
 
 
 class BodyStream:
-    """One streaming call over HTTP/1.1 (J23-J26). It is the stream object that the service writes to.
+    """One streaming call over HTTP/1.1 (J23-J26), and the stream object that the service writes to.
 
-    The reply begins with the first message, so that an error before it can still choose the HTTP status. Messages that
-    are large become JSON in the side thread, and what is sent after them waits for them.
+    Headers are sent with the first message, so an earlier error can still set the HTTP status. Large messages are
+    converted in a thread, and later ones queue behind them.
     """
 
     def __init__(
@@ -58,9 +58,9 @@ class BodyStream:
         self._half_closed = False
         self._delivered = False
         self._counted = False
-        self._waiting: deque[list[bytes]] = deque()  # the first is with the side thread
+        self._waiting: deque[list[bytes]] = deque()  # the first is being converted in the thread
         self._waiting_bytes = 0
-        self._last: tuple[int, str] | None = None  # how the call ended, while messages before that wait
+        self._last: tuple[int, str] | None = None  # the final status, held until the queue drains
 
     def begin(self) -> None:
         """Opens the call at its service, and begins to read the body."""
@@ -68,15 +68,15 @@ class BodyStream:
             self._timer = self._terms.call_later(self.head.timeout_s, self._on_deadline)
         if self._route.client_streaming:
             self._count_start()
-        # the services' streams know no wire: what BodyStream has is all they need
+        # Services need only the methods that BodyStream has, not a real gRPC stream.
         handler = self._served.open(self, self.head)  # type: ignore[arg-type]
-        if not self._ended:  # the service may have refused at once
+        if not self._ended:  # the service may have rejected it immediately
             self._handler = handler
             self._exchange.on_disconnect = self._on_disconnect
             self._exchange.on_writable = self._on_writable
             self._exchange.stream_body(self._on_body, self._on_body_end)
 
-    # what the wire tells
+    # Transport callbacks.
 
     def _on_body(self, chunk: bytes) -> None:
         if self._ended or self._half_closed:
@@ -116,11 +116,11 @@ class BodyStream:
         if self._handler is not None and self.writable:
             self._handler.on_writable()
 
-    # what the service calls
+    # Called by the service.
 
     @property
     def connection(self) -> Exchange:
-        """What the stream runs on."""
+        """The stream's HTTP exchange."""
         return self._exchange
 
     @property
@@ -130,7 +130,7 @@ class BodyStream:
 
     @property
     def buffered_bytes(self) -> int:
-        """Messages that wait here; the others are the connection's at once, and it ends when they are too many."""
+        """Bytes queued for conversion. The connection buffers and limits the rest."""
         return self._waiting_bytes
 
     def send(self, message: bytes) -> None:
@@ -138,7 +138,7 @@ class BodyStream:
         self._write([message])
 
     def send_framed(self, framed: bytes, _messages: int = 1) -> None:
-        """Reply messages, each after its five octets of gRPC framing."""
+        """Sends messages that each have the five-byte gRPC prefix."""
         messages = []
         at = 0
         end = len(framed)
@@ -150,7 +150,7 @@ class BodyStream:
         self._write(messages)
 
     def end(self, code: int = 0, text: str = "") -> None:
-        """The call is over (J24)."""
+        """Finishes the call (J24)."""
         if self._ended:
             return
         self._count_end(code)
@@ -175,18 +175,18 @@ class BodyStream:
             self._exchange.pause_reading()
 
     def resume_reading(self) -> None:
-        """Ends a pause: what has arrived is delivered."""
+        """Resumes reading and delivers buffered messages."""
         if self._paused:
             self._paused = False
             self._exchange.resume_reading()
             self._deliver()
 
-    # inside
+    # Internals.
 
     def _deliver(self) -> None:
-        """Gives the service the messages that are complete, one by one: each may pause or end the call."""
+        """Delivers complete messages one at a time, since each may pause or finish the call."""
         if self._delivering:
-            return  # the service resumed from within on_message; the loop below goes on
+            return  # re-entered from on_message; the outer loop continues
         self._delivering = True
         try:
             while not (self._paused or self._ended or self._half_closed):
@@ -202,7 +202,7 @@ class BodyStream:
                 else:
                     self._half_close()
         except JsonError as error:
-            # as at the reference: after a good object, a bad one is where the body ends
+            # as in etcd, a malformed object after a valid one ends the body
             if self._delivered:
                 self._half_close()
             else:
@@ -249,9 +249,9 @@ class BodyStream:
         self._terms.run_in_thread(lambda: self._lines(messages), self._on_lines)
 
     def _on_lines(self, lines: bytes) -> None:
-        """The first that wait are JSON."""
+        """Sends the head of the queue once it is converted."""
         if not self._waiting:
-            return  # the client has gone meanwhile
+            return  # the client has disconnected
         self._waiting_bytes -= sum([len(message) for message in self._waiting.popleft()])
         self._put(lines)
         if self._waiting:
@@ -262,7 +262,7 @@ class BodyStream:
             self._on_writable()
 
     def _lines(self, messages: list[bytes]) -> bytes:
-        """A line per message; what is sent together leaves as one chunk."""
+        """One line per message. Messages sent together form one chunk."""
         from_string = self._route.reply.FromString
         return b"".join([b'{"result":' + json_messages.encode(from_string(message)) + b"}\n" for message in messages])
 
@@ -279,16 +279,16 @@ class BodyStream:
         self._fail(Code.DEADLINE_EXCEEDED, grpc.DEADLINE_TEXT, CancelReason.DEADLINE)
 
     def _fail(self, code: int, text: str, reason: CancelReason = CancelReason.FAULT) -> None:
-        """Ends the call without the service's doing."""
+        """Fails the call from the gateway's side."""
         if self._ended:
             return
         handler = self._handler
         if code == Code.INVALID_ARGUMENT:
-            reason = CancelReason.RESET  # as at the reference, whose gateway reads JSON and cancels what is bad
+            reason = CancelReason.RESET  # etcd's gateway also cancels a call with malformed JSON
         if self._delivered or self._started:
             self.end(code, text)
         else:
-            # a client whose JSON is bad has cancelled its call, for those who count them
+            # The metrics count malformed JSON as a cancellation by the client.
             self._count_end(Code.CANCELLED if code == Code.INVALID_ARGUMENT else code)
             self._close()
             refuse(self._request, code, text)
@@ -309,7 +309,7 @@ class BodyStream:
 
     def _close(self) -> None:
         self._ended = True
-        self._handler = None  # it refers to this stream, and nobody collects cycles here
+        self._handler = None  # break the reference cycle, which would never be collected
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -1,1 +1,1 @@
-"""The API's messages. What ends in _pb2 is generated from proto/ (`make proto`), and never edited by hand."""
+"""The API's protobuf messages. `make proto` generates `*_pb2` and `plain_schema` from proto/; do not edit them."""

@@ -1,6 +1,6 @@
-"""The messages of common calls without protobuf: to load that takes longer than all else that one such call does.
+"""Pure-Python versions of common API messages, because importing protobuf takes longer than a kvorumctl call.
 
-They have as much of its interface as is used for them. To type checkers they are protobuf's own.
+They implement only the part of protobuf's interface that is used. Type checkers see the protobuf classes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound="Message")
 
 MANY: Final = 300
-"""With more parts in a reply it is faster to load protobuf and let it read them."""
+"""Beyond this many repeated items, importing protobuf and parsing with it is faster."""
 
 
 class Unsigned(int):
@@ -51,7 +51,7 @@ class Field(NamedTuple):
 
 
 class Plain:
-    """A message. What is not set is a default of its class."""
+    """The base class of plain messages. Class attributes provide the defaults of unset fields."""
 
     FIELDS: ClassVar[dict[int, Field]]
 
@@ -129,7 +129,7 @@ def _written(value: Any) -> bytes:
 
 
 def _read(kind: type, data: bytes, before: Any = None) -> Any:
-    """A text, bytes or a message; what comes later adds to a message that came `before`."""
+    """Decode a string, bytes or message field. A message is merged into `before`, if given."""
     if kind is bytes:
         return data
     if kind is str:
@@ -149,7 +149,7 @@ def _protobuf(message: Any, data: bytes) -> Any:
 
 
 def whole(message: M) -> M:
-    """The same message as protobuf has it, to be put into another."""
+    """Convert to a real protobuf message, for nesting in another."""
     made: M = _protobuf(message, message.SerializeToString())
     return made
 
@@ -157,7 +157,7 @@ def whole(message: M) -> M:
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> type[Plain]:
-        """A type of messages, made when it is first asked for."""
+        """Create a message class on first access."""
         if name not in TYPES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         fields, more = {}, {}

@@ -1,7 +1,7 @@
-"""Where our messages live: apart from protobuf's common pool.
+"""A private protobuf descriptor pool for kvorum's messages.
 
-Every client of the API generates messages of the same names. In the common pool the second one to be imported fails, so
-a program could not use two of them, and nobody could move from one to another step by step.
+Every etcd client library defines messages with the same names. In the default pool the second import would fail, so a
+program could not use two libraries or migrate gradually.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ POOL: Final = DescriptorPool()
 
 
 def build(module: dict[str, Any], file: bytes) -> None:
-    """Fill a module with what a proto file describes; those that it imports must be built before."""
+    """Populate a module from a serialized file descriptor. Its dependencies must already be built."""
     POOL.AddSerializedFile(file)
     name = module["__name__"].replace(".", "/").removesuffix("_pb2") + ".proto"
     descriptor = module["DESCRIPTOR"] = POOL.FindFileByName(name)
@@ -28,7 +28,7 @@ def build(module: dict[str, Any], file: bytes) -> None:
 
 
 def is_repeated(field: Any) -> bool:
-    """Whether a field has any number of values. protobuf says so itself since 6.31, and warns of the older way."""
+    """Whether a field is repeated. protobuf 6.31 added a property for this and deprecated `label`."""
     said = getattr(field, "is_repeated", None)
     return bool(said if said is not None else field.label == field.LABEL_REPEATED)
 

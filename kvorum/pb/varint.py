@@ -3,13 +3,13 @@
 from typing import Final
 
 SHORT: Final = 1 << 11
-"""`VARINT` has all numbers below."""
+"""The size of the `VARINT` table."""
 
 _LAST: Final = [bytes((n,)) for n in range(128)]
 _NOT_LAST: Final = [bytes((n | 128,)) for n in range(128)]
 
-# The varints of lengths and small numbers come from this table: 0.03 us against 0.3 us for the loop. It is small, since
-# whoever writes one put at a time finds nothing of it in the processor's caches.
+# A table lookup takes 0.03 us, against 0.3 us for a loop. The table is small because unbatched requests find it cold in
+# the CPU caches.
 VARINT: Final = _LAST + [low + high for high in _LAST[1 : SHORT >> 7] for low in _NOT_LAST]
 
 

@@ -1,1 +1,1 @@
-"""The command `kvorumutl`: what can be done with files, without a member."""
+"""`kvorumutl`, the offline tool for snapshots and data directories; the counterpart of etcdutl."""

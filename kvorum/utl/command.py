@@ -1,4 +1,4 @@
-"""The commands of `kvorumutl`: flags, output and exit codes as those of the reference's tool for files."""
+"""The entry point and command definitions of `kvorumutl`. Flags, output and exit codes match etcdutl."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NEW_MEMBER: Final = (
     text("initial-cluster-token", "Cluster token for bootstrapping the new cluster.", "etcd-cluster"),
     text("initial-advertise-peer-urls", "Comma-separated peer URLs of the new member.", _CLUSTER),
 )
-"""Who the new member is, and where its data goes."""
+"""Flags for the new member's identity and directories."""
 
 _SNAPSHOT: Final = Command(
     "snapshot",

@@ -1,4 +1,4 @@
-"""`defrag`: gives back the space that deleted and overwritten data takes."""
+"""`kvorumutl defrag`: reclaims the disk space of deleted and overwritten data in a stopped member."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ def defrag(call: Invocation) -> None:
 
 
 def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
-    """Rewrites the database of a member that does not run; its sizes before and after.
+    """Rewrites a stopped member's database and returns its size before and after.
 
-    Raises DataDirError, also if a member still runs on it after `patience_s`, and what the database raises.
+    Raises database errors and DataDirError, also if the member still runs after `patience_s`.
     """
     path = f"{data_dir}/member/db"
     if not datadir.holds_database(path):
@@ -38,7 +38,7 @@ def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
         raise DataDirError(f"{data_dir} is not a kvorum data directory: it has no database in member/db")
     lock = datadir.lock(data_dir, patience_s)
     try:
-        with read_store(Path(path)) as unchanged:  # a damaged store stays as it is
+        with read_store(Path(path)) as unchanged:  # leaves a damaged store untouched
             unchanged.verify()
             if unlisted := unchanged.unlisted_files():
                 raise DataDirError(

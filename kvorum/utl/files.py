@@ -1,4 +1,4 @@
-"""Files that commands read, and what they say of those that they cannot."""
+"""File locking and file error reporting for kvorumutl's commands."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _RETRY_S: Final = 0.05
 
 
 def patience_s(call: Invocation) -> float:
-    """How long to wait for a file that is in use; of --timeout 0 is for ever."""
+    """The timeout for a file lock. --timeout=0 waits indefinitely."""
     nanoseconds: int = call.given["timeout"]
     return nanoseconds / 1e9 or inf
 
 
 @contextmanager
 def told(call: str) -> Iterator[None]:
-    """What goes wrong with files ends the command, with the reason; `call` is what was tried first."""
+    """Converts file errors to CommandFailed. `call` names the operation that was attempted first."""
     try:
         yield
     except OSError as error:
@@ -44,9 +44,9 @@ def told(call: str) -> Iterator[None]:
 
 @contextmanager
 def locked(path: Path, patience_s: float, *, alone: bool = False, holder: str = "etcd") -> Iterator[int]:
-    """The file, open to be read. No etcd writes to it meanwhile, and with `alone` nobody reads it either.
+    """Opens a file for reading, with a lock that excludes etcd. `alone` makes the lock exclusive.
 
-    Raises DataDirError if it is still in use after `patience_s`.
+    Raises DataDirError if the file is still locked after `patience_s`.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     until_s = time.monotonic() + patience_s

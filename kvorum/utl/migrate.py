@@ -1,7 +1,6 @@
-"""A new cluster's member made of the data directory of a stopped etcd.
+"""`kvorumutl migrate`: converts a stopped etcd member's data directory for a new kvorum cluster.
 
-After a clean stop everything is in its database. After a crash the last writes stand in its log alone, and are executed
-from there.
+After a clean shutdown the database is complete. After a crash the last writes are replayed from the WAL.
 """
 
 from __future__ import annotations
@@ -32,15 +31,15 @@ from kvorum.utl.v2_keys import warn_of_v2_keys
 _CHANGE: Final = 1
 _ADDS: Final = (0, 3)
 _REMOVES: Final = 1
-"""What an entry does, and a change of members."""
+"""Enum values of etcd's entry and membership change types."""
 
 _ANOTHER: Final = "migrate another member, or restore a snapshot of a running one"
 
 
 class Source(NamedTuple):
-    """The data directory of etcd; `wal_dir` is empty for the usual place.
+    """The etcd data directory to migrate. An empty `wal_dir` means the default.
 
-    `without_log` takes the database as it is, where there is no log any more. The rest is as for `locked`.
+    `without_log` migrates only the database, if the WAL is lost. The other fields are as for `locked`.
     """
 
     data_dir: str
@@ -50,7 +49,7 @@ class Source(NamedTuple):
 
 
 def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) -> None:
-    """Makes the data directory, or leaves nothing. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
     snap = _snap_directory(Path(source.data_dir))
     identity = member.found(resolve)
     with ExitStack() as opened:
@@ -79,7 +78,7 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
 
 @dataclass(frozen=True, slots=True)
 class _Fill:
-    """Fills the new store with the database of etcd, and with what its log has beyond it."""
+    """A `Fill` that imports etcd's database and then replays the newer WAL entries."""
 
     file: BackupDatabase
     index: int
@@ -107,7 +106,7 @@ def _counted(entries: Iterable[LogEntry], progress: ProgressBar) -> Iterator[Log
 
 
 def _snap_directory(data_dir: Path) -> Path:
-    """Where the database lies. Raises DataDirError for what is not an etcd data directory."""
+    """The directory of the database. Raises DataDirError if this is not an etcd data directory."""
     if (data_dir / "member" / "identity").exists():
         raise DataDirError(f"{data_dir} is already a kvorum data directory and needs no migration")
     snap = data_dir / "member" / "snap"
@@ -118,7 +117,7 @@ def _snap_directory(data_dir: Path) -> Path:
 
 @contextmanager
 def _received(snap: Path, index: int) -> Iterator[int]:
-    """The database that the member was sent, and had not yet put into its place."""
+    """Opens a snapshot that the member had received but not yet installed."""
     path = snap / f"{index:016x}.snap.db"
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -131,17 +130,17 @@ def _received(snap: Path, index: int) -> Iterator[int]:
 
 
 def _applied_index(file: BackupDatabase) -> int:
-    """The entry of the log that the database stands at."""
+    """The index of the last entry applied to the database."""
     return int.from_bytes(dict(file.rows(b"meta")).get(b"consistent_index", b""), "big")
 
 
 def _cluster_version(file: BackupDatabase) -> str:
-    """What all members could speak at that entry; empty if they had not agreed yet."""
+    """The cluster version in the database; empty if it was not decided yet."""
     return dict(file.rows(b"cluster")).get(b"clusterVersion", b"").decode(errors="replace")
 
 
 def _members(file: BackupDatabase, entries: Iterable[LogEntry]) -> int:
-    """How many the cluster had in the end."""
+    """The number of members after these entries."""
     members = {int(name, 16) for name, _ in file.rows(b"members")}
     for entry in entries:
         if entry.type == _CHANGE:

@@ -1,7 +1,7 @@
-"""The data directory of a new cluster's member that begins with a store from elsewhere.
+"""Creates the data directory of a new cluster's member for kvorumutl's restore and migrate commands.
 
-Its log begins behind entry 1, which has founded the cluster and brought the store: so a member that is added later is
-sent the store, and not a log that does not tell of it.
+The Raft log starts after entry 1, which stands for the bootstrap and the imported store. A member added later therefore
+receives a snapshot, not a log that lacks the imported data.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
 FOUNDED: Final = Cursor(index=1, term=1)
-"""The entry that the log begins behind."""
+"""The Raft log starts after this entry."""
 
 Fill = Callable[[Database, Iterable[Row], Cursor], int]
 """Fills an empty database, with these rows and this cursor in its last write; returns the revision."""
 
 
 class NewMember(NamedTuple):
-    """Who the member will be, and where its data goes; `wal_dir` is empty for the usual place."""
+    """The new member's identity settings and directories. An empty `wal_dir` means the default."""
 
     name: str
     data_dir: str
@@ -47,11 +47,11 @@ class NewMember(NamedTuple):
 
     @property
     def wal_path(self) -> str:
-        """Where its log goes."""
+        """The WAL directory."""
         return self.wal_dir or f"{self.data_dir}/member/wal"
 
     def found(self, resolve: Resolve) -> MemberIdentity:
-        """Who it is, once it is certain that its directory can be made. Raises StartFailed and DataDirError."""
+        """Checks the directories and returns the member's identity. Raises StartFailed and DataDirError."""
         check_founder(self.name, self.cluster, self.advertised, resolve)
         data_dir = Path(self.data_dir)
         if not _is_unused(data_dir, Path(self.wal_path)):
@@ -69,9 +69,9 @@ def _is_unused(path: Path, allowed: Path | None = None) -> bool:
 
 
 def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) -> int:
-    """Makes the data directory, or leaves nothing; returns the store's revision.
+    """Creates the data directory, or nothing on failure. Returns the store's revision.
 
-    Raises DataDirError, OSError and what `fill` raises.
+    Raises DataDirError, OSError and any error from `fill`.
     """
     was_there = Path(member.data_dir).exists()
     wal_was_there = Path(member.wal_path).exists()

@@ -1,4 +1,4 @@
-"""Commands that tell what a file holds."""
+"""`kvorumutl snapshot status` and `hashkv`: read-only reports on a snapshot file."""
 
 from __future__ import annotations
 
@@ -56,9 +56,9 @@ def status(call: Invocation) -> None:
 
 
 def hashkv(call: Invocation) -> None:
-    """`hashkv FILE`. The file stays as it is."""
+    """`hashkv FILE`. Does not modify the file."""
     count = len(call.given.arguments)
-    if count != 1:  # not as the commands of `snapshot` say it, and with the usage
+    if count != 1:  # worded differently from the `snapshot` commands, and prints the usage
         raise BadFlag(f"accepts 1 arg(s), received {count}")
     path = _only_file(call)
     with (
@@ -87,7 +87,7 @@ def _only_file(call: Invocation) -> Path:
 
 
 def _write(call: Invocation, members: Mapping[str, Any], names: tuple[str, ...], cells: Mapping[str, str]) -> None:
-    """Figures in the format that was asked for: as JSON, under names for `fields`, or as people read them."""
+    """Print values in the selected format: `members` for JSON, `names` for `fields`, otherwise `cells`."""
     form = call.given["write-out"]
     if form == "json":
         text = go_json.dumps(members) + "\n"

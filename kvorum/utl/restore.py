@@ -1,4 +1,4 @@
-"""A new cluster's member made of a snapshot."""
+"""`kvorumutl snapshot restore`: creates a new cluster's member from a snapshot file."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from kvorum.utl.new_member import NewMember, make_data_dir
 
 
 class RestoreOptions(NamedTuple):
-    """`bump_revision`: 0 keeps the snapshot's revision; more moves it on and compacts what lies before."""
+    """Options of a restore. A non-zero `bump_revision` raises the revision and compacts all earlier ones."""
 
     skip_hash_check: bool = False
     bump_revision: int = 0
 
 
 def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve, log: Logger) -> None:
-    """Makes the data directory, or leaves nothing. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
     identity = member.found(resolve)
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:

@@ -1,4 +1,4 @@
-"""Commands that make the data directory of a new cluster's member."""
+"""Argument handling for `kvorumutl snapshot restore` and `kvorumutl migrate`."""
 
 from __future__ import annotations
 

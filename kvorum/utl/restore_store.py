@@ -1,4 +1,4 @@
-"""A new cluster's member made from the store of a stopped kvorum member, whose WAL may be damaged."""
+"""`kvorumutl snapshot restore DIR`: restores from a stopped kvorum member's store, whose WAL may be damaged."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _COPY_ROWS: Final = 100
 
 
 class Source(NamedTuple):
-    """`path` is a data directory, or only its `member/db`; `wal_dir` is empty for the default."""
+    """The data to restore. `path` is a data directory or its `member/db`; an empty `wal_dir` means the default."""
 
     path: Path
     wal_dir: str
@@ -40,7 +40,7 @@ class Source(NamedTuple):
 
 
 def restore_store(source: Source, member: NewMember, bump_revision: int, resolve: Resolve, log: Logger) -> None:
-    """Makes the data directory, or leaves nothing. Raises StartFailed, DataDirError, Damaged and OSError."""
+    """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
     identity = member.found(resolve)
     datadir.reject_etcd(str(source.path))
     is_data_dir = (source.path / "member").is_dir()

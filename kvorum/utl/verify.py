@@ -1,4 +1,4 @@
-"""`verify`: checks the identity, WAL and store of a stopped member, and changes nothing."""
+"""`kvorumutl verify`: checks the identity, WAL and store of a stopped member without modifying them."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _report(name: str, check: Callable[[], str]) -> bool:
 
 
 class _Checks:
-    """Each check returns a summary or raises; `consistency` uses what the others have read."""
+    """The checks of one data directory. Each returns a summary or raises; `consistency` uses the others' results."""
 
     def __init__(self, data_dir: str, wal_dir: str) -> None:
         self._data_dir = data_dir

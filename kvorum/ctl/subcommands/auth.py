@@ -1,4 +1,4 @@
-"""`user`, `role` and `auth`."""
+"""`kvorumctl user`, `role` and `auth`: manage authentication and RBAC."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _arguments(call: Invocation, count: int, otherwise: str) -> list[str]:
 
 
 def _change(call: Invocation, request: Any, done: str) -> None:
-    """A request whose reply has nothing but a header."""
+    """Send a request whose response has only a header."""
     session = Session(call)
     reply = session.ask(request)
     session.show(reply, lambda: done + "\n")
@@ -56,7 +56,7 @@ def _change(call: Invocation, request: Any, done: str) -> None:
 
 
 def new_password(call: Invocation, name: str) -> str:
-    """From the terminal, twice, or the first word of standard input."""
+    """Prompt twice for a password, or read the first word of standard input."""
     if not call.given["interactive"]:
         return next(iter(line().split()), "")
     first = ask(f"Password of {name}: ")
@@ -191,7 +191,7 @@ def role_list(call: Invocation) -> None:
 
 
 def _range(call: Invocation, least: int, otherwise: str) -> tuple[bytes, bytes]:
-    """The keys that the arguments behind the first `least` - 1 name."""
+    """The key range given after the first `least` - 1 arguments."""
     given = call.given
     if len(given.arguments) < least:
         raise CommandFailed(otherwise, EXIT_BAD_ARGUMENTS)
@@ -250,7 +250,7 @@ def auth_status(call: Invocation) -> None:
 
 
 def auth_enable(call: Invocation) -> None:
-    """Runs `auth enable`; makes the role that it needs, and gives it to the user root."""
+    """Runs `auth enable`. Creates the root role and grants it to the root user if necessary."""
     _arguments(call, 0, "auth enable command does not accept any arguments")
     session = Session(call)
     missing: dict[str, Callable[[], Any]] = {

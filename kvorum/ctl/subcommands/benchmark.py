@@ -1,4 +1,4 @@
-"""`benchmark put|range|txn|watch`: throughput and latency of a running cluster, on temporary keys."""
+"""`kvorumctl benchmark`: measures the throughput and latency of a running cluster on temporary keys."""
 
 import asyncio
 import json

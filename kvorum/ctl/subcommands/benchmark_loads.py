@@ -1,4 +1,4 @@
-"""The loads of `benchmark`, and their latency histogram."""
+"""The workloads of `kvorumctl benchmark`, and their latency histogram."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""`endpoint`: what each endpoint says of itself, asked one by one, so that one that is lost hides no other."""
+"""`kvorumctl endpoint`: queries each endpoint's health, status or hash separately, so one failure hides no result."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from kvorum.pb.plain import (
 )
 
 ALARMS = ("NONE", "NOSPACE", "CORRUPT")
-"""By their numbers."""
+"""Indexed by enum value."""
 
 STATUS_COLUMNS = (
     *("endpoint", "ID", "version", "storage version", "db size", "in use", "percentage not in use", "quota"),
@@ -37,7 +37,7 @@ STATUS_COLUMNS = (
 
 
 def targets(session: Session) -> tuple[str, ...]:
-    """The endpoints to ask: with --cluster the client URLs of all members."""
+    """The endpoints to query: with --cluster, the client URLs of all members."""
     if not session.given["cluster"]:
         return session.endpoints
     try:
@@ -48,7 +48,7 @@ def targets(session: Session) -> tuple[str, ...]:
 
 
 class Health(NamedTuple):
-    """How an endpoint answered a read that a majority must confirm."""
+    """The result of an endpoint's health check, which is a linearizable read."""
 
     endpoint: str
     healthy: bool
@@ -96,7 +96,7 @@ def health(call: Invocation) -> int:
 
 
 def _all_healths(session: Session, endpoints: Sequence[str]) -> list[Health]:
-    """Asked at once: each that is lost takes as long as --command-timeout lets it."""
+    """Check concurrently, because each unreachable endpoint takes the full --command-timeout."""
     if len(endpoints) < 2:
         return [_health(session, endpoint) for endpoint in endpoints]
     from concurrent.futures import ThreadPoolExecutor
@@ -130,16 +130,16 @@ def _health(session: Session, endpoint: str) -> Health:
 
 
 def confirm(session: Session, endpoint: str) -> None:
-    """A read that a majority must confirm, at one member. Raises Failed."""
+    """Make a linearizable read at one member. Raises CommandFailed."""
     try:
         session.ask(RangeRequest(key=b"health", limit=1, keys_only=True), endpoint=endpoint)
     except CommandFailed as error:
-        if error.text != PERMISSION_DENIED.message:  # it has asked a majority to find that out
+        if error.text != PERMISSION_DENIED.message:  # a denial also proves that there is a quorum
             raise
 
 
 def _each(session: Session, request: Any, what: str) -> tuple[list[tuple[str, Any]], str]:
-    """The replies of those that answer, and why the last of the others does not."""
+    """Query each endpoint. Returns the responses and the last error."""
     found, problem = [], ""
     for endpoint in targets(session):
         try:

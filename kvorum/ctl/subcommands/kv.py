@@ -1,4 +1,4 @@
-"""`get`, `put`, `del` and `compaction`. Requests are made without a connection: transactions have the same."""
+"""`kvorumctl get`, `put`, `del` and `compaction`. `txn` reuses their request builders."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ _TARGETS: Final = {
 }
 
 DELETE_PAUSE_S: Final = 2.0
-"""Before a range is deleted that may not have been meant as one."""
+"""Delay before a range delete that may be unintended."""
 
 Value = Callable[[], bytes]
-"""Reads a value that no argument gives."""
+"""Reads the value if it is not an argument."""
 
 
 def span(given: ParsedFlags, command: str) -> tuple[bytes, bytes]:
@@ -63,7 +63,7 @@ def span(given: ParsedFlags, command: str) -> tuple[bytes, bytes]:
 
 
 def range_request(given: ParsedFlags) -> RangeRequest:
-    """What `get` asks for."""
+    """Build the request for `get`."""
     if given.arguments and given["keys-only"] and given["count-only"]:
         raise CommandFailed(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS
@@ -82,7 +82,7 @@ def range_request(given: ParsedFlags) -> RangeRequest:
             raise CommandFailed(f"--min-{what}-rev ({least}) is above --max-{what}-rev ({most})", EXIT_BAD_FORMAT)
     sorted_by, sort_order = _TARGETS[target.upper()], _ORDERS[order.upper()]
     if (sorted_by, sort_order) == (RangeRequest.KEY, RangeRequest.ASCEND):
-        sort_order = RangeRequest.NONE  # they come so, and a limit then spares the server the rest
+        sort_order = RangeRequest.NONE  # the default order, in which the server can stop at the limit
     return RangeRequest(
         key=key,
         range_end=end,
@@ -101,7 +101,7 @@ def range_request(given: ParsedFlags) -> RangeRequest:
 
 
 def put_request(given: ParsedFlags, value: Value) -> PutRequest:
-    """What `put` asks for; `value` is read when no argument has it."""
+    """Build the request for `put`. Calls `value` if the value is not an argument."""
     arguments = given.arguments
     if not arguments:
         raise CommandFailed("put command needs 1 argument and input from stdin or 2 arguments", EXIT_BAD_ARGUMENTS)
@@ -130,7 +130,7 @@ def put_request(given: ParsedFlags, value: Value) -> PutRequest:
 
 
 def delete_request(given: ParsedFlags) -> DeleteRangeRequest:
-    """What `del` asks for."""
+    """Build the request for `del`."""
     if len(given.arguments) > 2:
         raise CommandFailed(
             "del command needs one argument as key and an optional argument as range_end", EXIT_BAD_ARGUMENTS
@@ -157,7 +157,7 @@ def get(call: Invocation) -> None:
 
 
 def _get_in_pieces(session: Session, request: RangeRequest) -> None:
-    """Keys as they come; formats that name totals at the end have to wait for it."""
+    """Print keys as they stream in. Formats that include totals wait for the end."""
     from kvorum import EtcdError
     from kvorum.client import api
     from kvorum.pb.rpc_pb2 import RangeResponse
@@ -198,7 +198,7 @@ def delete(call: Invocation) -> None:
 
 
 def warn_of_range(given: ParsedFlags) -> None:
-    """`del a b` deletes all from a up to b. Who wanted two keys gone has some seconds to think."""
+    """Warn and pause: `del a b` deletes the range [a, b), not two keys."""
     if len(given.arguments) > 1 and not given["range"]:
         import time
 

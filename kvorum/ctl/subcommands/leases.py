@@ -1,4 +1,4 @@
-"""`lease`."""
+"""`kvorumctl lease`: grant, revoke, inspect, list and renew leases."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse
 
 EXIT_LEASE: Final = 2
-"""What asks for a lease that cannot be had ends with this."""
+"""The exit code of a failed lease lookup or renewal."""
 
 
 def lease_id(text: str) -> int:
-    """A lease's id in hex. Raises Failed."""
+    """Parse a hexadecimal lease ID. Raises CommandFailed."""
     try:
         return read_int(text, -INT64_MAX - 1, INT64_MAX, "ParseInt", 16)
     except ValueError as error:
@@ -45,7 +45,7 @@ def _only(call: Invocation, otherwise: str) -> str:
 
 
 def _with_header(header: ResponseHeader, more: dict[str, Any]) -> dict[str, Any]:
-    """As json shows a lease's replies: the header's members beside the others."""
+    """The JSON form of a lease response, with the header fields inlined."""
     return {**message(header), **more}
 
 
@@ -136,7 +136,7 @@ def leases(call: Invocation) -> None:
 
 
 def show_renewal(session: Session, reply: LeaseKeepAliveResponse) -> None:
-    """A lease that was renewed."""
+    """Print a keep-alive response."""
     session.show(
         reply.header,
         lambda: f"lease {_shown(reply.ID)} keepalived with TTL({reply.TTL})\n",

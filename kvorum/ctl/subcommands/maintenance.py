@@ -1,4 +1,4 @@
-"""`alarm`, `defrag`, `move-leader`, `downgrade` and `options`."""
+"""kvorumctl's maintenance commands: `alarm`, `defrag`, `move-leader` and `downgrade`; also `options`."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def move_leader(call: Invocation) -> None:
             status = session.ask(StatusRequest(), endpoint=endpoint)
         except LoginRefused:
             raise
-        except CommandFailed as error:  # another may lead
+        except CommandFailed as error:  # another endpoint may be the leader
             lost = error
             continue
         if status.leader == status.header.member_id:

@@ -1,4 +1,4 @@
-"""`member`."""
+"""`kvorumctl member`: list, add, remove, update and promote cluster members."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def member_id(call: Invocation) -> int:
-    """The one argument, an id in hex. Raises Failed."""
+    """Parse the only argument as a hexadecimal member ID. Raises CommandFailed."""
     if len(call.given.arguments) != 1:
         raise CommandFailed("member ID is not provided", EXIT_BAD_ARGUMENTS)
     try:
@@ -28,7 +28,7 @@ def member_id(call: Invocation) -> int:
 
 
 def peer_urls(call: Invocation) -> list[str]:
-    """What --peer-urls gives. Raises Failed, in the words of Go's client, for what no member could be reached at."""
+    """Parse --peer-urls. Raises CommandFailed with the Go client's error for an invalid URL."""
     if not call.given["peer-urls"]:
         raise CommandFailed("member peer urls not provided", EXIT_BAD_ARGUMENTS)
     urls: list[str] = call.given["peer-urls"].split(",")
@@ -41,8 +41,8 @@ def peer_urls(call: Invocation) -> list[str]:
 
 
 def hex_ids(value: Any) -> dict[str, Any] | None:
-    """With --hex the ids of clusters and members are texts in hex."""
-    kind = type(value).__name__  # protobuf's, or one without it
+    """Render cluster and member IDs as hexadecimal strings, for --hex."""
+    kind = type(value).__name__  # a protobuf or a plain message
     if kind == "ResponseHeader":
         own = {"cluster_id": f"{value.cluster_id:x}", "member_id": f"{value.member_id:x}"}
         return own | {name: item for name, item in message(value).items() if name not in own}

@@ -1,4 +1,4 @@
-"""Leases of one cluster in another: each has the same number there, and lives as long as its owner renews it here."""
+"""`kvorumctl make-mirror --leases`: copies leases with their IDs and renews them while the source's exist."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 AT_ONCE: Final = 64
-"""Calls under way at a time."""
+"""Maximum calls in flight."""
 
 LOOKS: Final = 4
-"""How often in its time a lease is looked at."""
+"""Checks per lease TTL."""
 
 INTERVAL_MAX_S: Final = 10.0
 
 PAUSE_S: Final = 0.5
-"""Before a call to a side that cannot be reached is repeated."""
+"""Delay before retrying a call to an unreachable cluster."""
 
 
 class MirrorLeases:
-    """The leases of a mirror."""
+    """The destination's copies of the source's leases."""
 
     def __init__(
         self,
@@ -37,21 +37,21 @@ class MirrorLeases:
         on_ended: Callable[[], object],
         warn: Callable[[str], object],
     ) -> None:
-        """`on_ended` is called when there is something new in `ended`, `warn` is given lines for who looks on."""
+        """`on_ended` is called when `ended` grows. `warn` receives warnings for the user."""
         self._source = source
         self._mirror = mirror
         self._on_ended = on_ended
         self._warn = warn
         self._known: dict[int, int] = {}
-        """Seconds that a renewal gives, by number."""
+        """Granted TTLs by lease ID."""
         self.ended: set[int] = set()
-        """Those that had ended in the mirror alone, as when it was out of reach for long. They are granted again, and
-        whoever writes the mirror takes them from here and writes their keys again."""
+        """Leases that expired only in the destination, as in a long outage. They are granted again, and the mirror's
+        writer takes them from this set and rewrites their keys."""
         self._following: asyncio.Task[None] | None = None
         self._warned = False
 
     async def carried(self, lease: int) -> int:
-        """The lease for a key of the mirror. 0 if the source's has just ended: then the key is about to go, too."""
+        """The lease for a mirrored key; 0 if the source lease just expired, so the key is about to be deleted."""
         if not lease or lease in self._known:
             return lease
         try:
@@ -63,8 +63,7 @@ class MirrorLeases:
         return lease
 
     async def take_up(self, prefix: bytes) -> None:
-        """Look after the leases of an earlier run again: those that have keys with the prefix. Nobody has renewed them
-        in the mirror since."""
+        """Resume renewing an earlier run's leases that have keys under the prefix."""
 
         async def found(lease: int) -> LeaseInfo | None:
             try:
@@ -78,7 +77,7 @@ class MirrorLeases:
                 await patiently(partial(self._renew, lease.id))
 
     async def carried_again(self, lease: int) -> int:
-        """The same for a write that the mirror has refused, since one of its leases is gone."""
+        """Like `carried`, after the destination rejected a write because a lease was missing."""
         if lease not in self._known:
             return 0
         await patiently(lambda: self._renew(lease))
@@ -105,7 +104,7 @@ class MirrorLeases:
             self._warned = bool(problems)
 
     async def _look(self, lease: int) -> str:
-        """Renew it, or end it if the source's has ended. Gives what is in the way."""
+        """Renew the lease, or revoke it if the source's is gone. Returns the error text, if any."""
         try:
             await self._renew_or_end(lease)
         except EtcdError as error:
@@ -118,7 +117,7 @@ class MirrorLeases:
         except LeaseNotFound:
             self._known.pop(lease, None)
             self.ended.discard(lease)
-            with suppress(LeaseNotFound):  # it was faster
+            with suppress(LeaseNotFound):  # already expired
                 await self._mirror.revoke_lease(lease)
             return
         await self._renew(lease)
@@ -130,7 +129,7 @@ class MirrorLeases:
         except LeaseNotFound:
             ttl = self._known.get(lease)
             if ttl is None:
-                return  # the source's has ended meanwhile
+                return  # the source lease is gone by now
             await self._grant(lease, ttl)
             self._warn(f"Lease {lease:016x} expired in the mirror: rewriting its keys")
             self.ended.add(lease)
@@ -138,7 +137,7 @@ class MirrorLeases:
 
 
 async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
-    """What a call gives, repeated until the other side can be reached."""
+    """Retry a call until the cluster is reachable."""
     while True:
         try:
             return await ask()
@@ -147,7 +146,7 @@ async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
 
 
 async def for_each(ask: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
-    """What a call gives for each item, in their order; many are under way at a time."""
+    """Run a call for each item concurrently, and yield the results in order."""
     left = iter(list(items))
     while part := list(islice(left, AT_ONCE)):
         for found in await asyncio.gather(*map(ask, part)):

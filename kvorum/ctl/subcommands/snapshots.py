@@ -1,4 +1,4 @@
-"""`snapshot`."""
+"""`kvorumctl snapshot save`: downloads a backup from one member."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def save(call: Invocation) -> None:
 
 
 def moved(call: Invocation) -> None:
-    """Runs `snapshot status` and `snapshot restore`, which etcdctl had until version 3.5: scripts must not go on."""
+    """Fails `snapshot status` and `snapshot restore`, which etcdctl had until 3.5, so that scripts stop."""
     name = call.command.name
     raise CommandFailed(f"this command has moved: use `kvorumutl snapshot {name}`, with the same arguments")
 

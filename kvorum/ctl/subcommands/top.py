@@ -1,4 +1,4 @@
-"""`top`: what all members do just now, from their status and their metrics."""
+"""`kvorumctl top`: a live table of every member's status and metrics."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ _CLEAR_LINE: Final = "\x1b[K"
 
 
 class MemberSample(NamedTuple):
-    """A member at one moment."""
+    """A member's status and metrics at one point in time."""
 
     at_s: float
     status: StatusResponse | None
-    """None for one that does not answer; `problem` says why."""
+    """None if the member did not respond; `problem` has the reason."""
     read_s: float
-    """What a read took that a majority must confirm; 0 without one."""
+    """The latency of a linearizable read; 0 if none succeeded."""
     samples: Sequence[Sample]
     problem: str = ""
 
 
 def row(name: str, endpoint: str, before: MemberSample, now: MemberSample) -> tuple[str, ...]:
-    """A line of the table; rates are those between two readings."""
+    """A table row, with rates between two samples."""
     status = now.status
     address = endpoint.partition("://")[2] or endpoint
     if status is None:
@@ -77,7 +77,7 @@ def row(name: str, endpoint: str, before: MemberSample, now: MemberSample) -> tu
 
 
 def _grown(before: MemberSample, now: MemberSample, name: str, **labels: str) -> float:
-    """By how much a counter has grown; one that began anew has grown by all it has."""
+    """A counter's increase; after a reset, its current value."""
     last, current = total(before.samples, name, **labels), total(now.samples, name, **labels)
     return current - last if current >= last else current
 
@@ -87,7 +87,7 @@ def _rate(count: float, passed_s: float) -> str:
 
 
 class _Members:
-    """Asks all members at once."""
+    """A sampler that queries all members concurrently."""
 
     def __init__(self, session: Session, names: Sequence[tuple[str, str]]) -> None:
         self._session = session
@@ -106,7 +106,7 @@ class _Members:
         except CommandFailed as error:
             return MemberSample(time.perf_counter(), None, 0.0, (), error.text)
         read_s, problems = 0.0, []
-        if not status.isLearner:  # which takes no such reads
+        if not status.isLearner:  # learners reject linearizable reads
             began = time.perf_counter()
             try:
                 confirm(session, endpoint)

@@ -1,7 +1,7 @@
-"""`tree`: a first look at the keys, whose names are taken for paths.
+"""`kvorumctl tree`: prints keys as a directory tree.
 
-It never reads all of them: the first key of a folder names the first child, the count of the child's keys comes with
-it, and the next child begins where this one ends. So a folder costs two small reads for each child shown.
+It never reads all keys. A folder's first key names its first child, a count gives that child's size, and the next child
+starts at its range end. Each child shown costs two small reads.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Child(NamedTuple):
 
 
 def children(ask: Ask, folder: bytes, separator: bytes, revision: int, most: int) -> tuple[list[Child], int]:
-    """The first children of a folder, and how many keys there are behind them."""
+    """The first children of a folder, and the number of remaining keys."""
     end = end_of_prefix(folder) if folder else FROM_KEY
     start = folder or b"\0"
     found: list[Child] = []
@@ -55,7 +55,7 @@ def children(ask: Ask, folder: bytes, separator: bytes, revision: int, most: int
 def drawn(
     ask: Ask, folder: bytes, separator: bytes, revision: int, depth: int, most: int, before: str = ""
 ) -> Iterator[str]:
-    """The lines of a folder's children and theirs, `depth` levels deep, `most` of each folder."""
+    """The output lines of a folder, `depth` levels deep, with up to `most` children per folder."""
     found, left = children(ask, folder, separator, revision, most)
     for number, child in enumerate(found, 1):
         corner, below = _BRANCHES[number == len(found) and not left]
@@ -68,7 +68,7 @@ def drawn(
 
 
 def shown(name: bytes) -> str:
-    """A name as it is, or quoted when it cannot be seen so."""
+    """A name, quoted if it is not printable."""
     text = name.decode("utf-8", "surrogateescape")
     return text if text.isprintable() and text else quoted(name)
 

@@ -1,4 +1,4 @@
-"""`txn`: comparisons and requests read from standard input, three blocks that each end with an empty line."""
+"""`kvorumctl txn`: parses a transaction from standard input, as three blocks that each end with an empty line."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _TARGETS: Final = {
 
 
 class BadInput(CommandFailed):
-    """A line that cannot be read."""
+    """A malformed input line."""
 
     def __init__(self, text: str, hint: str = "") -> None:
         super().__init__(text, EXIT_BAD_INPUT, hint)
@@ -70,7 +70,7 @@ def comparison(line: str) -> Compare:
     except ValueError as error:
         raise BadInput(f"invalid txn compare request: {line} ({error})") from None
     made = Compare(result=_RESULTS[result], target=_TARGETS[field], key=key)
-    setattr(made, field, number)  # also 0, so that the choice is there
+    setattr(made, field, number)  # even 0, to set the oneof
     return made
 
 
@@ -79,7 +79,7 @@ def _literal(text: str) -> str:
 
 
 def operation(line: str) -> RequestOp:
-    """`get`, `put` or `del` with what these commands take. Raises BadInput, and Failed for wrong arguments."""
+    """Parse a `get`, `put` or `del` line. Raises BadInput, or CommandFailed for invalid arguments."""
     try:
         said = words(line)
     except ValueError as error:
@@ -111,7 +111,7 @@ def _no_value() -> bytes:
 
 
 def read(lines: Iterator[str], say: Callable[[str], None]) -> TxnRequest:
-    """The transaction that the lines hold; `say` is told what is read next. Raises BadInput, and Failed."""
+    """Parse a transaction, passing each prompt to `say`. Raises BadInput and CommandFailed."""
     request = TxnRequest()
     say(BLOCKS[0])
     request.compare.extend([comparison(line) for line in _block(lines)])

@@ -1,4 +1,4 @@
-"""`watch`: one from the command line, or any number from lines of standard input, each with a program to run."""
+"""`kvorumctl watch`: runs one watch, or several interactively, optionally executing a program per event."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.ranges import FROM_KEY, end_of_prefix
 
 EXIT_ENDED: Final = 5
-"""The server has ended the watch."""
+"""The exit code when the server cancels the watch."""
 
 BAD_COUNT: Final = "bad number of arguments"
 
 
 class WatchSpec(NamedTuple):
-    """A watch, the program to run for each of its events, and how an event is written, if not as usual."""
+    """A watch request, with its optional per-event program and output template."""
 
     request: WatchCreateRequest
     program: Sequence[str]
@@ -37,7 +37,7 @@ class WatchSpec(NamedTuple):
 
 
 def wanted(given: ParsedFlags, environment: Mapping[str, str]) -> WatchSpec:
-    """What arguments, flags and variables ask for. Raises Failed."""
+    """Build the spec from arguments, flags and the environment. Raises CommandFailed."""
     dashes = given.before_dashes
     keys = given.arguments if dashes is None else given.arguments[:dashes]
     program = [] if dashes is None else given.arguments[dashes:]
@@ -85,7 +85,7 @@ def watch(call: Invocation) -> int:
 
 
 def reply_members(reply: WatchResponse, canceled: str = "") -> dict[str, Any]:
-    """As json shows a batch of events."""
+    """The JSON form of a watch response."""
     return {
         "Header": reply.header,
         "Events": None if canceled else list(reply.events),
@@ -97,7 +97,7 @@ def reply_members(reply: WatchResponse, canceled: str = "") -> dict[str, Any]:
 
 
 class _Watch:
-    """One watch and its output, which it does not mix with that of others."""
+    """One running watch. Its output is never interleaved with another's."""
 
     def __init__(self, session: Session, one: WatchSpec, lock: threading.Lock) -> None:
         self._session = session
@@ -106,7 +106,7 @@ class _Watch:
         self.replies = session.client.watch_replies(one.request, progress=True)
 
     def run(self) -> int:
-        """Until the server ends it; the exit code."""
+        """Run until the server cancels the watch. Returns the exit code."""
         from kvorum import Compacted, EtcdError
 
         asked = self._one.request.progress_notify
@@ -134,7 +134,7 @@ class _Watch:
         return EXIT_ENDED
 
     asks_progress = False
-    """Whether somebody wants to know how far it is."""
+    """Whether the user requested progress."""
 
     def _show(self, reply: WatchResponse) -> None:
         session = self._session
@@ -142,7 +142,7 @@ class _Watch:
             for event in reply.events:
                 session.write(event_line(self._one.line, event, session.style))
         else:
-            reply.watch_id = 0  # our own matter
+            reply.watch_id = 0  # the ID is internal to the client
             session.show(
                 reply,
                 lambda: simple_events(reply.events, session.style),
@@ -174,7 +174,7 @@ class _Watch:
 
 
 class _Interactive:
-    """A watch for each line of standard input, all at once."""
+    """Interactive mode: a concurrent watch for each line of standard input."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -182,7 +182,7 @@ class _Interactive:
         self._watches: list[_Watch] = []
 
     def run(self) -> int:
-        """Until the input ends, which is an error, or a watch does. The exit code."""
+        """Run until EOF, which is an error, or until a watch stops. Returns the exit code."""
         session = self._session
         session.check_format()
         for line in iter(stdin.line, ""):
@@ -221,7 +221,7 @@ class _Interactive:
         self._watches.remove(watch)
 
     def _ask_progress(self) -> None:
-        """All watches are that far when one says so: they are at one server."""
+        """Request progress on one watch, which covers all since they use the same server."""
         for watch in self._watches[:1]:
             watch.asks_progress = True
             watch.replies.request_progress()

@@ -1,4 +1,4 @@
-"""`watch --format`: a line for each event, as the caller wants it."""
+"""Parses and renders the event templates of `kvorumctl watch --format`."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ FIELDS: Final[Mapping[str, Callable[[Event], bytes | str | int]]] = {
     "version": lambda event: event.kv.version,
     "lease": lambda event: f"{event.kv.lease:x}",
 }
-"""What a format may name: `{key}`, or `{key:q}` in quotes, with what cannot be seen escaped."""
+"""Template fields. `{key}` is printed raw, `{key:q}` quoted and escaped."""
 
 Part = bytes | tuple[Callable[["Event"], bytes | str | int], bool]
 
 
 def read_format(text: str) -> list[Part]:
-    """The parts of a format. Raises ValueError that says what is wrong."""
+    """Parse a template. Raises ValueError."""
     text = unquoted(text)
     parts: list[Part] = []
     place = 0
@@ -50,7 +50,7 @@ def read_format(text: str) -> list[Part]:
 
 
 def line(parts: list[Part], event: Event, style: Style) -> bytes:
-    """An event in a format, with its newline."""
+    """Render an event, with a trailing newline."""
     written = []
     for part in parts:
         if isinstance(part, bytes):

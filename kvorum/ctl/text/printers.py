@@ -1,4 +1,4 @@
-"""Keys, values and events as text: the formats `simple` and `fields`."""
+"""Prints keys, values and events in kvorumctl's `simple` and `fields` output formats."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     )
 
 TYPES: Final = ("PUT", "DELETE")
-"""Events by their number."""
+"""Indexed by enum value."""
 
 
 class Style(NamedTuple):
-    """How bytes and ids are written."""
+    """Output options for bytes and IDs."""
 
     hex: bool = False
     value_only: bool = False
@@ -112,7 +112,7 @@ def fields_header(header: ResponseHeader, style: Style) -> str:
 
 
 def fields_pair(pair: KeyValue, style: Style, before: str = "") -> str:
-    """The lines of a key, their names with something before them."""
+    """The fields of a key-value pair, each name prefixed with `before`."""
     return (
         f'"{before}Key" : {quoted(pair.key)}\n'
         f'"{before}CreateRevision" : {pair.create_revision}\n'

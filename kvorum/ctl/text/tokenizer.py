@@ -1,4 +1,4 @@
-"""Lines of input cut into words, as `txn` and `watch -i` read them."""
+"""Splits the input lines of `kvorumctl txn` and `watch -i` into words."""
 
 import re
 from typing import Final
@@ -11,9 +11,9 @@ BAD_QUOTES: Final = "invalid syntax"
 
 
 def unquoted(text: str) -> str:
-    """What stands between double quotes, its escapes read. Raises ValueError for one that there is not.
+    """Decode the contents of a double-quoted string. Raises ValueError for an invalid escape.
 
-    A byte that is no UTF-8 becomes what `surrogateescape` makes of it.
+    Non-UTF-8 bytes become surrogate escapes.
     """
     if "\\" not in text:
         return text
@@ -46,9 +46,9 @@ def _escaped(found: re.Match[str]) -> bytes:
 
 
 def words(line: str) -> list[str]:
-    """The words of a line: in double quotes with escapes, in single quotes as they are, or up to the next blank.
+    """Split a line into words: double-quoted with escapes, single-quoted verbatim, or separated by whitespace.
 
-    Raises ValueError for an escape that there is not. An opening quote that never ends is left out.
+    Raises ValueError for an invalid escape. An unmatched opening quote is dropped.
     """
     found = []
     for word in _WORD.findall(line):

@@ -1,8 +1,8 @@
-"""The store's replies and KeyValue messages, written as protobuf bytes by hand.
+"""Encodes the MVCC store's KeyValue messages and responses directly as protobuf bytes.
 
-A KeyValue is written once, when put, and then joined into replies, events and snapshots as it is: building the message
-object instead costs 0.9 us against 0.2 us for the join, parsing it back 0.25 us. The reader of the other side sees
-ordinary protobuf: fields in number order, zero fields left out (behaviour.md H3).
+A KeyValue is encoded once, at the put, and copied unchanged into responses, events and snapshots. That takes 0.2 us,
+against 0.9 us to build a message object and 0.25 us to parse one. The output is ordinary protobuf, with fields in
+numeric order and zero fields omitted (H3).
 """
 
 from collections.abc import Iterable
@@ -35,7 +35,7 @@ def key_value(key: bytes, create_revision: int, mod_revision: int, version: int,
 
 
 def tombstone(key: bytes) -> bytes:
-    """The KeyValue of a deletion: the key alone (H3, D7)."""
+    """The KeyValue of a deletion, which has only the key (H3, D7)."""
     return b"\n" + varint(len(key)) + key
 
 
@@ -73,7 +73,7 @@ def repeated(tag: bytes, messages: Iterable[bytes]) -> bytes:
 
 
 class HeaderFields(NamedTuple):
-    """What every reply's header says of the member and the moment."""
+    """The ResponseHeader fields other than the revision."""
 
     cluster_id: int
     member_id: int
@@ -81,7 +81,7 @@ class HeaderFields(NamedTuple):
 
 
 class Headers:
-    """Writes field 1, the ResponseHeader, of replies. Everything but the revision is fixed for a raft term."""
+    """An encoder for field 1, the ResponseHeader. Only the revision varies within a Raft term."""
 
     __slots__ = ("_starts", "_suffix", "identity")
 
@@ -110,7 +110,7 @@ class Headers:
 
     @staticmethod
     def inner(revision: int) -> bytes:
-        """The header of an operation inside a transaction: the revision alone (T25)."""
+        """The header of an operation inside a transaction, which has only the revision (T25)."""
         number = varint(revision)
         return b"\n" + VARINT[len(number) + 1] + b"\x18" + number
 

@@ -1,1 +1,1 @@
-"""What the console shows of a member and of its cluster; the files that a browser is given are `kvorum.console`."""
+"""A member's backend for the web console. The static files are in `kvorum.console`."""

@@ -1,7 +1,7 @@
-"""What the console shows of the cluster: each member tells of itself, this one gathers it for the browser.
+"""Collects a status report from every member for the console's Cluster page.
 
-A browser reaches the member whose page it has, and often no other. So members ask each other, on their client URLs, and
-only while somebody looks; ten open pages cost what one does.
+A browser can often reach only one member, so that member queries the others on their client URLs. It does so only while
+the page is open, and all open pages share the result.
 """
 
 from __future__ import annotations
@@ -20,35 +20,34 @@ from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.timers import CallLater, Timer
 
 REPORT: Final = "/kvorum.Console/Report"
-"""The call by which a member asks another: the time of the last sample it has, as JSON, for a `report`."""
+"""The member-to-member RPC for a `report`. The request is the time of the last known sample, as JSON."""
 
 FRESH_S: Final = 2.0
-"""Whoever asks again within this time gets what is known."""
+"""Reports are cached for this long."""
 
 OLD_S: Final = 15.0
-"""What was heard longer ago, before somebody looked again, does not tell how a member is."""
+"""Older reports, left from an earlier visit, no longer count as a member's state."""
 
 SOON_S: Final = 0.2
-"""A page waits no longer for members that are slow to answer, or silent."""
+"""Maximum time that a browser's request waits for slow or unresponsive members."""
 
 States = Mapping[int, Mapping[str, Any]]
 ReportDone = Callable[[dict[str, Any] | str], None]
-"""Gets a member's report, or why there is none."""
+"""Receives a member's report or an error text."""
 
 
 class MemberTransport(Protocol):
-    """The way to the other members."""
+    """The interface for fetching reports from other members."""
 
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
-        """Asks the member at these URLs for its report, with the samples after `since`; `token` is the login of whoever
-        wants to know, "" for none."""
+        """Requests a member's report with the samples after `since`. `token` is the console user's, or ""."""
 
     def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """Closes the connections to all others."""
+        """Closes all connections except those in `but`."""
 
 
 def report(member_id: int, name: str, states: States, samples: list[dict[str, Any]]) -> dict[str, Any] | str:
-    """What this member says of itself; without raft and apply it can say nothing."""
+    """This member's report, or an error text if raft or apply did not respond."""
     raft, apply = states.get(Process.RAFT), states.get(Process.APPLY)
     if raft is None or apply is None:
         return "the member's processes are not responding"
@@ -74,23 +73,23 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
 
 
 class LastReport:
-    """What was heard of one member."""
+    """The latest report and the samples of one member."""
 
     __slots__ = ("error", "report", "samples")
 
     def __init__(self) -> None:
         self.report: dict[str, Any] = {}
         self.error: str | None = None
-        """Why there is no answer; "" when there is one, None while the first is on its way."""
+        """The last error; "" after a success, None while the first request is in flight."""
         self.samples: list[dict[str, Any]] = []
 
     def ask_anew(self) -> None:
-        """Its state is not known any more. The samples stay."""
+        """Marks the state as unknown, keeping the samples."""
         self.error = None
         self.report = {}
 
     def hear(self, said: dict[str, Any] | str) -> None:
-        """Its answer, or why there is none. The samples of before stay; its state may be another by now."""
+        """Records a report or an error. Earlier samples are kept, but the earlier state is not."""
         if isinstance(said, str):
             self.error = said
             self.report = {}
@@ -105,10 +104,10 @@ class LastReport:
 
 
 class ClusterView:
-    """All members, as the last round of questions found them.
+    """A cached view of all members' reports.
 
-    `list_members` gives the members that the store knows, `own_report` this one's; `now` is monotonic, and `call_later`
-    goes by it.
+    `list_members` provides the membership and `own_report` the local report. `now` is the monotonic clock of
+    `call_later`.
     """
 
     def __init__(
@@ -129,14 +128,13 @@ class ClusterView:
         self._members: list[MemberMessage] = []
         self._known: dict[int, LastReport] = {}
         self._waiting: list[tuple[float, Callable[[bytes], None]]] = []
-        self._soon: Timer | None = None  # while pages wait for members that are known
+        self._soon: Timer | None = None  # set while requests wait for known members
         self._is_asking = False
         self._missing = 0
         self._asked_at = -FRESH_S
 
     def show(self, since: float, token: str, done: Callable[[bytes], None]) -> None:
-        """The cluster as JSON, with the samples after `since`. Whoever asks may see it; `token` as for
-        `MemberTransport`."""
+        """Passes the cluster as JSON to `done`, with samples after `since`. The user must already be authorized."""
         if not self._is_asking and self._now() - self._asked_at < FRESH_S:
             done(self._page(since))
             return
@@ -148,7 +146,7 @@ class ClusterView:
             self._tell_soon()
 
     def _on_members(self, token: str, members: Sequence[MemberMessage] | None) -> None:
-        if members is not None:  # else the store does not answer, and those of before are still the best guess
+        if members is not None:  # if the store is unresponsive, keep the previous membership
             self._members = sorted(members, key=lambda one: one.ID)
         self._known = {one.ID: self._known.get(one.ID) or LastReport() for one in self._members}
         if self._now() - self._asked_at > OLD_S:
@@ -184,7 +182,7 @@ class ClusterView:
             self._soon = self._call_later(SOON_S, self._tell)
 
     def _tell(self) -> None:
-        """Answers the pages that wait with what is known by now."""
+        """Responds to waiting requests with the reports received so far."""
         if self._soon is not None:
             self._soon.cancel()
             self._soon = None
@@ -215,7 +213,7 @@ class ClusterView:
 
 
 def said(code: int, text: str, message: bytes) -> dict[str, Any] | str:
-    """What an answer to the call `REPORT` says."""
+    """Converts the outcome of a `REPORT` call to a report or an error text."""
     if code == Code.UNIMPLEMENTED:
         return "the member's release does not report to the console"
     if code == Code.DEADLINE_EXCEEDED:
@@ -230,7 +228,7 @@ def said(code: int, text: str, message: bytes) -> dict[str, Any] | str:
 
 
 class Reporter:
-    """This member's own reports. `gather` asks its processes."""
+    """The source of this member's reports. `gather` queries its processes."""
 
     def __init__(self, member_id: int, name: str, gather: Callable[[Callable[[States], None]], None]) -> None:
         self._member_id = member_id
@@ -239,14 +237,14 @@ class Reporter:
         self._history = History()
 
     def sample(self, unix_s: float) -> None:
-        """Takes a sample, soon."""
+        """Takes a sample asynchronously."""
 
         def on_states(states: States) -> None:
-            if Process.APPLY in states:  # what is missing would look like a fall to zero
+            if Process.APPLY in states:  # missing metrics would look like a drop to zero
                 self._history.take(unix_s, [state["metrics"] for state in states.values()])
 
         self._gather(on_states)
 
     def report(self, since: float, done: ReportDone) -> None:
-        """What this member says of itself now."""
+        """Passes this member's current report to `done`."""
         self._gather(lambda states: done(report(self._member_id, self._name, states, self._history.since(since))))

@@ -1,4 +1,4 @@
-"""How a member has fared over the last half hour: a sample every few seconds, of the figures of its processes."""
+"""Keeps 30 minutes of a member's metrics for the console's plots, sampled every ten seconds."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ GAUGES: Final = {
     "keys": "etcd_debugging_mvcc_keys_total",
     "revision": "etcd_debugging_mvcc_current_revision",
 }
-"""What is taken as it stands: name in a sample -> series."""
+"""Gauges copied unchanged: sample field -> metric name."""
 
 INTERVAL_S: Final = 10.0
 KEPT: Final = 180
@@ -27,24 +27,24 @@ KEPT: Final = 180
 
 
 class Counters(NamedTuple):
-    """What only grows, as it stood at a sample."""
+    """The counter values at one sample."""
 
     requests: list[int]
-    """By bucket of their duration."""
+    """Request counts by latency bucket."""
     written: int
-    """Those among them that were logged."""
+    """The number of those requests that were writes."""
     events: int
 
 
 class History:
-    """Samples, oldest first. A sample is a flat dict, ready to be sent; rates are those since the one before."""
+    """A ring buffer of samples, oldest first. Each is a flat dict with rates since the previous sample."""
 
     def __init__(self) -> None:
         self._samples: deque[dict[str, Any]] = deque(maxlen=KEPT)
         self._before: tuple[float, Counters] | None = None
 
     def take(self, unix_s: float, figures: Iterable[MetricValues]) -> None:
-        """One sample, of the figures that each process gave."""
+        """Adds a sample from the metrics of all processes."""
         total: MetricValues = {}
         for given in figures:
             for name in (REQUESTS, "etcd_debugging_mvcc_events_total", *GAUGES.values()):
@@ -74,8 +74,7 @@ def round_trips_ms(figures: MetricValues) -> dict[str, float]:
 
 
 def percentile_ms(buckets: list[int], part: float) -> float | None:
-    """The duration that a part of all requests kept below, read off between the bounds of its bucket; None: there were
-    none."""
+    """A latency percentile, interpolated within its bucket; None without requests."""
     bounds = (0.0, *SERIES[REQUESTS].bounds)
     total = sum(buckets)
     if not total:
@@ -101,7 +100,7 @@ def _counted(total: Mapping[str, Any]) -> Counters:
 
 
 def _rates(before_s: float, before: Counters, now_s: float, now: Counters) -> dict[str, Any]:
-    """None of them if a process began anew in between: its counts did, too."""
+    """Rates between two samples; empty if a process restart reset the counters."""
     buckets = [late - early for late, early in zip(now.requests, before.requests, strict=True)]
     passed_s = now_s - before_s
     if passed_s <= 0 or min(buckets) < 0 or now.events < before.events:

@@ -21,14 +21,14 @@ from kvorum.wire.limits import ClientLimits
 
 PATIENCE_S: Final = 1.5
 MOST_BYTES: Final = 1 << 20
-"""Of a report; half an hour takes 40 KiB."""
+"""Maximum report size. Thirty minutes of samples take 40 KiB."""
 
 QUIET: Final = Logger((), Level.FATAL, LogFormat.JSON)
-"""Raft says already which members are away; pages that are open would repeat it."""
+"""Raft already logs unreachable members, and an open console would repeat that."""
 
 
 class MemberClients:
-    """See `MemberTransport`."""
+    """The `MemberTransport` that uses gRPC connections to client URLs."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
@@ -37,7 +37,7 @@ class MemberClients:
         self._closing: set[asyncio.Task[None]] = set()
 
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
-        """See Others."""
+        """See MemberTransport."""
         key = tuple(urls)
         upstream = self._upstreams.get(key)
         if upstream is None:
@@ -57,7 +57,7 @@ class MemberClients:
         )
 
     def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """See Others."""
+        """See MemberTransport."""
         kept = {tuple(urls) for urls in but}
         for key in [one for one in self._upstreams if one not in kept]:
             task = asyncio.get_running_loop().create_task(self._upstreams.pop(key).close())
@@ -68,15 +68,15 @@ class MemberClients:
         if self._dialing is None:
             own = self._config.client_tls
             files = (own.cert_file, own.key_file, own.trusted_ca_file) if own else ()
-            contexts = tls.Reloadable(files, self._context, QUIET)  # the listener says already what became of the files
-            contexts.current()  # a page is told at once that they are of no use
+            contexts = tls.Reloadable(files, self._context, QUIET)  # the listener already logs reloads
+            contexts.current()  # report unusable files immediately
             self._dialing = DialOptions(
                 ClientLimits(message_bytes=MOST_BYTES), tls_by_scheme=tls.ReloadingContext(contexts)
             )
         return self._dialing
 
     def _context(self) -> ssl.SSLContext:
-        """As the reference's own gateway does, a member shows clients' listeners the certificate of its own."""
+        """Uses the client listener's certificate as the client certificate, as etcd's gRPC gateway does."""
         own = self._config.client_tls
         if own is None:
             return tls.client_context()

@@ -1,4 +1,4 @@
-"""What lies below /console at a member: the files, and what its pages ask that the API does not tell."""
+"""A member's HTTP routes under /console: static files and the cluster status endpoint."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
 
 Admit = Callable[[str, Callable[[], None], Callable[[int, str], None]], None]
-"""(token, allowed, refused): calls one of them, now or later. Without users everybody is allowed."""
+"""Takes (token, allowed, refused) and eventually calls one callback; always `allowed` if authentication is disabled."""
 
 
 class Console:
-    """What lies below /console."""
+    """The HTTP handler for /console."""
 
     def __init__(self, cluster: ClusterView, admit: Admit) -> None:
         self._cluster = cluster
         self._admit = admit
 
     def serve(self, request: Request) -> None:
-        """Answers a request for a path that begins with /console."""
+        """Serves a request for a path under /console."""
         if not request.only("GET"):
             return
         if request.path == f"{ROOT}/api/cluster":

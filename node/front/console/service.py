@@ -1,4 +1,4 @@
-"""The console of a member: its pages, its samples, and what it tells other members."""
+"""Connects the web console to a member's front: HTTP routes, metric sampling and the report RPC."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from kvorum.timers import CallLater
 
 
 class _Members:
-    """Takes the answer to a question for the members."""
+    """The response sink for a MemberList request."""
 
     def __init__(self, done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
         self._done = done
@@ -46,7 +46,7 @@ class _Members:
 
 
 class ConsoleService:
-    """`pages` are served to browsers, `unary` to other members."""
+    """A member's console backend. `pages` serves browsers, and `unary` serves other members."""
 
     def __init__(self, config: Config, member: Member, view: MemberView, call_later: CallLater) -> None:
         self._member = member
@@ -66,7 +66,7 @@ class ConsoleService:
         self._sample()
 
     def _admit(self, token: str, allowed: Callable[[], None], refused: Callable[[int, str], None]) -> None:
-        """Any user may see how the cluster fares."""
+        """Any authenticated user may see the cluster's status."""
         caller = Caller(token=token.removeprefix(BEARER)) if token else ANYONE
         identify(self._member, caller, lambda user: permit(self._member, user, Op.IS_USER, b"", allowed, refused))
 
@@ -92,10 +92,10 @@ class ConsoleService:
 
         if_allowed(self._member, caller, Op.IS_USER, sink, token, lambda: self._reporter.report(since, done))
 
-    # Others: the client is imported when the first page asks, so that members that nobody looks at do without
+    # MemberTransport. The client is imported only when the console is first opened.
 
     def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
-        """See Others."""
+        """See MemberTransport."""
         if self._others is None:
             from kvorum.node.front.console.member_clients import MemberClients
 
@@ -103,6 +103,6 @@ class ConsoleService:
         self._others.ask(urls, since, token, done)
 
     def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """See Others."""
+        """See MemberTransport."""
         if self._others is not None:
             self._others.forget(but)

@@ -1,4 +1,4 @@
-"""A line in the log for each unary call that took longer than --warning-unary-request-duration (P20)."""
+"""Logs unary calls that take longer than --warning-unary-request-duration in the front (P20)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ METHODS: Final[dict[int, str]] = {
 
 
 class Stats(NamedTuple):
-    """What is said of a request and its reply; -1 of those that are not about keys."""
+    """The logged counts and sizes of a request and its response; -1 for calls that do not involve keys."""
 
     request_count: int = -1
     request_bytes: int = -1
@@ -33,14 +33,14 @@ class Stats(NamedTuple):
 
 
 class SlowCallLog:
-    """Is told how long calls took, and writes a line for those above the limit of `lines`."""
+    """A logger for calls that exceed the duration limit of `lines`."""
 
     def __init__(self, lines: SlowLog) -> None:
         self._lines = lines
         self.limit_s = lines.limit_s
 
     def ended(self, sink: object, method: str, took_s: float, stats: Callable[[], Stats] = Stats) -> None:
-        """A call has ended. Whoever has no `peer` is no client: a stream, or the member itself."""
+        """Records a finished call. A sink without `peer` is a stream or an internal request, and is not logged."""
         peer = getattr(sink, "peer", None)
         if took_s > self.limit_s and peer is not None:
             began_s = self._lines.unix_s() - took_s
@@ -62,10 +62,10 @@ def _fields(peer: str, method: str, began_s: float, took_s: float, stats: Stats)
 
 
 def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stats:
-    """The counts and sizes of a request that apply answered; `reply` is empty when the call failed. Of a large one to
-    a read it is the end alone, and `size_bytes` the size of the whole.
+    """The counts and sizes of a request that apply served. `reply` is empty if the call failed. For a large read it is
+    only the tail, and `size_bytes` is the full size.
 
-    A request that puts counts what it puts, one that reads or deletes what was found.
+    Puts count the keys written; reads and deletes count the keys found.
     """
     match op:
         case Op.PUT:

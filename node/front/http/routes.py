@@ -1,6 +1,6 @@
-"""The plain pages of a member: /health, /livez, /readyz, /version, /metrics, /debug/vars (HT1-HT24).
+"""A member's HTTP endpoints: /health, /livez, /readyz, /version, /metrics and /debug/vars (HT1-HT24).
 
-`ClientHttp` serves a client listener (access rules, JSON gateway, pages), `MetricsHttp` one of --listen-metrics-urls.
+`ClientHttp` serves client listeners, adding access rules and the JSON gateway. `MetricsHttp` serves metrics listeners.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import JSON, TEXT, Exchange, Request
 
 GATEWAY_ROOT: Final = PREFIX.rstrip("/")
-"""Without the slash at its end this is sent to the gateway's root."""
+"""Redirected to the same path with a trailing slash."""
 
 HEALTHY: Final = b'{"health":"true","reason":""}'
 
 
 class HttpRoutes:
-    """The pages, whatever listener they are asked on, and what they count."""
+    """The endpoint handlers and their counters, shared by all listeners."""
 
     def __init__(self, member: MemberView, checks: HealthChecks, run_in_thread: RunInThread) -> None:
         self._member = member
@@ -56,7 +56,7 @@ class HttpRoutes:
         self._pages = {**self._health_pages, "/version": self._version, "/debug/vars": self._vars}
 
     def figures(self) -> MetricValues:
-        """The counts of this front's pages, for the metrics."""
+        """This front's health check counters."""
         return {
             "etcd_server_health_success": self.health_success,
             "etcd_server_health_failures": self.health_failures,
@@ -67,7 +67,7 @@ class HttpRoutes:
         return {"etcd_server_healthcheck": [[list(labels), passed] for labels, passed in self._last.items()]}
 
     def serve(self, request: Request, *, metrics_listener: bool = False) -> None:
-        """Answers a request; on a metrics listener only health and metrics are there (HT23)."""
+        """Serves a request. A metrics listener has only health and metrics (HT23)."""
         page = (self._health_pages if metrics_listener else self._pages).get(request.path)
         if page is None:
             request.not_found()
@@ -140,7 +140,7 @@ class HttpRoutes:
 
         def on_states(states: States) -> None:
             def work() -> bytes:
-                # with the library: see metrics_page
+                # imports the Prometheus library; see `exporter`
                 from kvorum.node.front.http.process_metrics import figures_of
 
                 return debug_vars(member.member_id, member.command_line(), figures_of(member.pids()), states)
@@ -154,7 +154,7 @@ class HttpRoutes:
 
 
 def debug_vars(member_id: int, command_line: Sequence[str], figures: MetricValues, states: States) -> bytes:
-    """The page /debug/vars; `figures` are those of `process_figures`."""
+    """The body of /debug/vars. `figures` come from `process_metrics`."""
     values = {
         "cmdline": list(command_line),
         "file_descriptor_limit": figures.get("os_fd_limit", 0),
@@ -186,8 +186,7 @@ def raft_status(member_id: int, states: States) -> dict[str, Any]:
 
 
 class ClientHttp:
-    """HTTP/1.1 on a client listener. Without a gateway (--enable-grpc-gateway=false) /v3 is not found (J20), nor is the
-    console, which calls it."""
+    """The HTTP router of a client listener. --enable-grpc-gateway=false disables /v3 (J20) and so the console."""
 
     def __init__(
         self, access: Access, pages: HttpRoutes, gateway: JsonGateway | None, console: Console | None = None
@@ -214,7 +213,7 @@ class ClientHttp:
 
 
 class MetricsHttp:
-    """HTTP/1.1 on a listener of --listen-metrics-urls: no access rules, no gateway (HT23)."""
+    """The HTTP router for --listen-metrics-urls, without access rules or the JSON gateway (HT23)."""
 
     def __init__(self, pages: HttpRoutes) -> None:
         self._pages = pages
@@ -227,7 +226,7 @@ class MetricsHttp:
 
 
 def redirected(request: Request, subtrees: Collection[str] = ()) -> bool:
-    """Whether the request asked for another spelling of a path, and has been answered with the clean one."""
+    """Redirects a non-canonical path, and returns whether it did."""
     reply = redirect(request.method, request.exchange.target, subtrees)
     if reply is not None:
         request.respond(*reply)
