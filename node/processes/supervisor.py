@@ -137,7 +137,7 @@ class Supervisor:
             os.close(wake_w)
 
     def _check_data(self) -> None:
-        """Runs the initial corruption check, if there is data and the peers still apply. Raises StartFailed."""
+        """Runs the initial corruption check, unless there is no data or a new cluster is forced. Raises StartFailed."""
         config = self._config
         if config.force_new_cluster or not (holds_log(config.wal_path) and holds_database(config.db_path)):
             return
@@ -340,7 +340,7 @@ class Supervisor:
     def _stop(self, generation: Generation) -> None:
         """Stop the roles one after the other; SIGKILL for those that are left after the limit.
 
-        A generation that has just failed cannot drain: it is killed at once.
+        A generation that has just failed cannot drain: it is killed immediately.
         """
         config = self._config
         fields = {

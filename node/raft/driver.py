@@ -527,7 +527,7 @@ class Driver:
             self._members.on_kept()
 
     def _advance(self, node: RawNode) -> None:
-        """Shortens the first election timeout after startup if the cluster has no leader."""
+        """Shortens the first election timeout of a leaderless member, once another voter is connected."""
         others = [member.ID for member in self.membership.voters() if member.ID != self._id]
         if any(self._transport.connected_since(member) is not None for member in others):
             self._advances = False

@@ -111,7 +111,7 @@ class Leadership:
             self._links.send_control(Process.APPLY, Kind.LEADING, LEADING.pack(term, until))
 
     def announce(self, node: RawNode, handed: int) -> bool:
-        """Announces any change; `handed` is the last index released to apply. Returns whether the leader changed."""
+        """Announces any change; `handed` is the last index released to apply. Returns True for a new leader or term."""
         lead = node.lead
         before = self._told
         if before is None and lead == NOBODY:

@@ -307,6 +307,6 @@ class LogWriter:
 
 
 def _latest(responses: list[Message]) -> list[Message]:
-    """Drops old queued responses, which later ones supersede."""
+    """Drops old queued responses, which later ones supersede. Those for snapshots are retained."""
     old, new = responses[:-MAX_RESPONSES], responses[-MAX_RESPONSES:]
     return [response for response in old if response.snapshot is not None] + new

@@ -58,7 +58,7 @@ class Compactor:
         return None if self._compaction.idle or self._damage else self._next_at
 
     def wait(self, origin: int, sequence: int, reply: bytes) -> None:
-        """See CompactionWaiters. An empty part tells the front that the request itself is executed."""
+        """See CompactionWaiters. An empty partial reply notifies the front that the request was applied."""
         self._outbox.part(origin, sequence, b"")
         self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
 

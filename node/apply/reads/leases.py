@@ -148,10 +148,8 @@ class LeaseReads:
             self._wait(waiting)
         elif isinstance(waiting.reader, bytes):  # a remote front retries at the current leader
             self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
-        else:
-            self._outbox.fail(
-                waiting.reader, waiting.sequence, *NOT_PRIMARY
-            )  # leadership was not confirmed in time (L33)
+        else:  # leadership was not confirmed in time (L33)
+            self._outbox.fail(waiting.reader, waiting.sequence, *NOT_PRIMARY)
 
     def _wait(self, waiting: _Waiting) -> None:
         if len(self._waiting) < MAX_WAITING:

@@ -33,7 +33,7 @@ TURN_S: Final = 0.004
 DEFER_S: Final = 0.05
 DEFER_BYTES: Final = 256 << 10
 DEFER_ROWS: Final = 400
-"""The commit is due after this time, or so many logged bytes or rows: it should take about a millisecond."""
+"""The commit is due after this time, or this many logged bytes or rows: it should take about a millisecond."""
 
 RETRY_S: Final = 1.0
 """A failed commit is retried after this."""
@@ -123,7 +123,7 @@ class WritePipeline:
             assert kind in (Kind.KEPT, Kind.ANSWERED), f"apply got a frame of kind {kind}"
 
     def execute(self, now: float) -> None:
-        """Executes queued entries for one turn, and responds."""
+        """Executes queued entries for up to `TURN_S`, and responds."""
         if self.state is not DISK_FULL:
             self._run(now, self._send_replies)
 

@@ -117,7 +117,7 @@ class RecipeRun:
         self._next(self._reply.FromString(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """See Sink. Errors inside a recipe lose their status code, except those that terminate the call (LE10)."""
+        """See Sink. Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
         kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED)
         self._next(None, ApiError(Status(code if kept else Code.UNKNOWN, text)))
 

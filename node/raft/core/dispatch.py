@@ -53,7 +53,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
         return True
     if type_ is MessageType.HEARTBEAT or type_ is MessageType.APP:
         if raft.config.check_quorum or raft.config.pre_vote:
-            # With these options a stale leader ignores vote requests, so this response makes it step down.
+            # With these options vote requests do not depose a stale leader, but this response does.
             raft.respond(MessageType.APP_RESP, message.sender, raft.term)
             return False
     elif type_ is MessageType.PRE_VOTE:

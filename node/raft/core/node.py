@@ -395,7 +395,7 @@ class RawNode:
         return Ready(soft_state, hard_state, read_states, entries, snapshot, committed, messages, must_sync)
 
     def applied(self, committed: Sequence[Entry]) -> None:
-        """What the last Ready handed out counts as applied. Only with `applies_at_once`."""
+        """Marks the last Ready's committed entries as applied. Only with `applies_at_once`."""
         assert self._applies_at_once and self._async
         dispatch.applied(self._raft, committed, 0)
 

@@ -121,7 +121,7 @@ class _Call:
             self.peer.on_lost(code, text)
 
     def on_writable(self) -> None:
-        """What could not be sent was dropped: nothing waits for this."""
+        """Nothing to resume: messages that did not fit were dropped."""
 
 
 class Peer:
