@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -27,6 +27,10 @@ $(VENV)/installed: pyproject.toml constraints.txt
 
 $(VENV)/installed-test: pyproject.toml constraints.txt $(VENV)/installed
 	$(PIP) install --quiet -e '.[test,loadtest]'
+	@touch $@
+
+$(VENV)/installed-docs: pyproject.toml constraints.txt $(VENV)/installed
+	$(PIP) install --quiet -e '.[docs]'
 	@touch $@
 
 run: $(VENV)/installed  ## a member on 127.0.0.1:2379, data in ./default.kvorum
@@ -57,6 +61,12 @@ compiled-tests: $(VENV)/installed-test  # else each worker does it, all at the s
 
 proto: $(VENV)/installed-test  ## regenerate kvorum/pb from proto/
 	$(BIN)/python -m ops.messages
+
+reference: $(VENV)/installed  ## regenerate docs/reference from the source
+	$(BIN)/python -m ops.reference
+
+docs: reference $(VENV)/installed-docs  ## build the searchable manual into site/; fails on a broken link or anchor
+	$(BIN)/zensical build --clean --strict
 
 bench: $(VENV)/installed-test  ## kvorum against etcd, the production load first (which needs Go): ARGS='--etcd BINARY --case production'
 	$(BIN)/python -m loadtest.bench $(ARGS)
@@ -89,7 +99,7 @@ sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEE
 
 upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and the whole suite with them
 	rm -rf $(VENV)
-	$(MAKE) $(VENV)/installed-test CONSTRAINTS=
+	$(MAKE) $(VENV)/installed-test $(VENV)/installed-docs CONSTRAINTS=
 	{ sed -n '/^#/p' constraints.txt; $(PIP) freeze --all --exclude-editable --exclude pip; } > $(VENV)/constraints.txt
 	mv $(VENV)/constraints.txt constraints.txt
 	touch $(VENV)/installed $(VENV)/installed-test
@@ -100,4 +110,4 @@ test-lowest:  ## the suite with the lowest versions that pyproject.toml allows, 
 	$(MAKE) test VENV=.venv-lowest CONSTRAINTS=.lowest.txt
 
 clean:  ## remove the environment and all caches
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache *.egg-info
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache *.egg-info site .cache

@@ -12,7 +12,7 @@ from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
 Text = str | bytes
-"""Keys and values go in as either; `str` travels as UTF-8. They come out as bytes, with `.text` beside them."""
+"""A key or value as an argument; `str` is encoded as UTF-8."""
 
 
 class KeyValue(NamedTuple):

@@ -23,12 +23,13 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 Level = Literal["snapshot", "serializable", "repeatable", "committed"]
-"""What a transaction may count on, from the strictest down:
+"""The isolation level, strictest first:
 
-- snapshot: all reads are of one revision, and nothing it read or wrote has changed since;
-- serializable: the same, but keys that it only writes may have changed;
-- repeatable: what it read still holds at the end, but may never have held all at once;
-- committed: each value read was there once; a change in between is overwritten."""
+- snapshot: all reads are at one revision, and no key that was read or written has changed since;
+- serializable: the same, but keys that are only written may have changed;
+- repeatable: the keys read are unchanged at the commit, but an attempt may see several revisions;
+- committed: reads see committed values, and concurrent changes are overwritten.
+"""
 
 PAUSE_MAX_S: Final = 0.1
 """Before a function runs again that has met a conflict several times."""

@@ -9,7 +9,7 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import SUBJECT
 
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
-EXAMPLE = re.compile(r"^```python( tls)?\n(.*?)^```", re.MULTILINE | re.DOTALL)
+EXAMPLE = re.compile(r"^```python( title=.mTLS.)?\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def examples(tls):
