@@ -40,10 +40,10 @@ def answer(connection: ServerConnection, stream_id: int, code: int, text: str, m
 
 
 def answer_through(
-    passage: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
+    response_filter: ResponseFilter, connection: ServerConnection, stream_id: int, code: int, text: str, message: bytes
 ) -> None:
     """Like `answer`, through a response filter."""
-    answer(connection, stream_id, *passage.settle(code, text, message))
+    answer(connection, stream_id, *response_filter.settle(code, text, message))
 
 
 def pass_through(call: Call, callers: Callers, paths: Iterable[str]) -> dict[str, UnaryHandler]:
@@ -57,15 +57,15 @@ def _passing(call: Call, callers: Callers, path: str) -> UnaryHandler:
     def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:
             caller = resolve(connection, head)
-            request, passage = (message, None) if caller.plain else caller.enter(path, message)
+            request, response_filter = (message, None) if caller.plain else caller.enter(path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
         except AdmissionPending as later:
             later.join(again(handle, connection, stream_id, head, message), len(message))
         else:
             done = partial(answer, connection, stream_id)
-            if passage is not None:
-                done = partial(answer_through, passage, connection, stream_id)
+            if response_filter is not None:
+                done = partial(answer_through, response_filter, connection, stream_id)
             call(path, request, done, caller.metadata, head.timeout_s)
 
     return handle

@@ -55,14 +55,14 @@ class LargeReads:
     ) -> None:
         try:
             caller = self._resolve(connection, head)
-            request, passage = (message, None) if caller.plain else caller.enter(kind.path, message)
+            request, response_filter = (message, None) if caller.plain else caller.enter(kind.path, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
         except AdmissionPending as later:
             later.join(calls.again(partial(self._handle, kind), connection, stream_id, head, message), len(message))
         else:
-            call = kind(self, connection, stream_id, head, caller, request, passage)
-            if passage is not None and caller.tenant is not None and call.may_return_many_keys():
+            call = kind(self, connection, stream_id, head, caller, request, response_filter)
+            if response_filter is not None and caller.tenant is not None and call.may_return_many_keys():
                 call.defer()
             else:
                 call.send()
@@ -83,7 +83,7 @@ class BudgetedCall:
         head: Head,
         caller: Caller,
         request: bytes,
-        passage: ResponseFilter | None,
+        response_filter: ResponseFilter | None,
     ) -> None:
         self._reads = reads
         self._connection = connection
@@ -91,7 +91,7 @@ class BudgetedCall:
         self._head = head
         self._caller = caller
         self._request = request
-        self._response_filter = passage
+        self._response_filter = response_filter
         self._has_slot = False
 
     def send(self) -> None:

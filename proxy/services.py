@@ -97,7 +97,7 @@ class Services:
         if worker.run_dir is not None and config.workers > 1:
             shared = open_shared(Path(worker.run_dir) / "seen", worker.index, config.workers)
         self.cache = RangeCache(shared=shared)
-        learner = Invalidator(self.cache)
+        invalidator = Invalidator(self.cache)
         self.leasing: LeasingTransport | None = None
         if config.leasing_prefix:
             self.leasing = LeasingTransport(
@@ -107,23 +107,23 @@ class Services:
                 call_later=loop.call_later,
                 logger=logger,
             )
-        way = InvalidatingUpstream(self.leasing or upstream, learner)
+        transport = InvalidatingUpstream(self.leasing or upstream, invalidator)
 
         # A later service overrides the methods of earlier ones.
         budget = ReplyBudget(loop.call_later, loop.time)
-        self.relays = Relays(way, self.callers, budget)
+        self.relays = Relays(transport, self.callers, budget)
         owned = self.leasing.read if self.leasing is not None else None
-        large_reads = LargeReads(way.call, self.callers, budget)
-        reads = CachedReads(large_reads, self.callers, learner, ordered=config.serializable_ordering, owned=owned)
+        large_reads = LargeReads(transport.call, self.callers, budget)
+        reads = CachedReads(large_reads, self.callers, invalidator, ordered=config.serializable_ordering, owned=owned)
         self.keep_alives = KeepAliveService(
-            way, self.callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+            transport, self.callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
         )
         self.watches = WatchService(
-            way, self.callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+            transport, self.callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
         )
         upstream.on_change(self.watches.move)
         services: list[Service] = [
-            PassThrough(way, self.callers, self.relays),
+            PassThrough(transport, self.callers, self.relays),
             large_reads,
             reads,
             self.keep_alives,

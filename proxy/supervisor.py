@@ -68,7 +68,7 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)
     try:
         if config.workers == 1:
-            return _serve_alone(WorkerContext(config, 0, None, places[0], metrics, namespaces), logger)
+            return _serve_single(WorkerContext(config, 0, None, places[0], metrics, namespaces), logger)
         return Supervisor(config, places, metrics, namespaces, logger).run()
     finally:
         for place in (*places, *([metrics] if metrics is not None else [])):
@@ -150,7 +150,7 @@ class _Signals:
         notify_ready(os.environ, self._logger)
 
 
-def _serve_alone(worker: WorkerContext, logger: Logger) -> int:
+def _serve_single(worker: WorkerContext, logger: Logger) -> int:
     """After a failure, drop all connections and restart with fresh state."""
     unready = 0
     while True:
@@ -173,7 +173,7 @@ def _serve_alone(worker: WorkerContext, logger: Logger) -> int:
 # Multiple workers.
 
 
-class _Line:
+class _ParentControl:
     """The `Control` of a supervised worker."""
 
     def __init__(self, lifeline: Lifeline, logger: Logger) -> None:
@@ -209,7 +209,7 @@ def run_worker(worker: WorkerContext, lifeline: Lifeline, parent_pid: int) -> No
     config = worker.config
     logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
     try:
-        run(worker, logger, _Line(lifeline, logger))
+        run(worker, logger, _ParentControl(lifeline, logger))
     except Exception as error:
         lifeline.failed(f"{type(error).__name__}: {error}")
         logger.error("a worker failed", worker=worker.index, error=repr(error), stacktrace=traceback.format_exc())

@@ -11,7 +11,7 @@ from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.datadir import DataDirError
 from kvorum.telemetry.log import Level, LogFormat, Logger, LogSettings
-from kvorum.utl.files import patience_s, told
+from kvorum.utl.files import file_errors, lock_timeout_s
 from kvorum.utl.stopped_member import read_store
 
 
@@ -21,22 +21,22 @@ def defrag(call: Invocation) -> None:
     if not data_dir:
         raise BadFlag('required flag(s) "data-dir" not set')
     log = Logger.open(LogSettings(Level.INFO, LogFormat.CONSOLE, ("stderr",)))
-    with told("open"):
-        before, after = defragment(data_dir, patience_s(call))
+    with file_errors("open"):
+        before, after = defragment(data_dir, lock_timeout_s(call))
     log.info("defragmented", data_dir=data_dir, size_bytes_before=before, size_bytes=after)
 
 
-def defragment(data_dir: str, patience_s: float) -> tuple[int, int]:
+def defragment(data_dir: str, lock_timeout_s: float) -> tuple[int, int]:
     """Rewrites a stopped member's database and returns its size before and after.
 
-    Raises database errors and DataDirError, also if the member still runs after `patience_s`.
+    Raises database errors and DataDirError, also if the member still runs after `lock_timeout_s`.
     """
     path = f"{data_dir}/member/db"
     if not datadir.holds_database(path):
         if (Path(data_dir) / "member" / "snap" / "db").is_file():
             raise DataDirError(f"{data_dir} is an etcd data directory: use etcdutl")
         raise DataDirError(f"{data_dir} is not a kvorum data directory: it has no database in member/db")
-    lock = datadir.lock(data_dir, patience_s)
+    lock = datadir.lock(data_dir, lock_timeout_s)
     try:
         with read_store(Path(path)) as unchanged:  # leaves a damaged store untouched
             unchanged.verify()

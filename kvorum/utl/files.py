@@ -21,14 +21,14 @@ from kvorum.runtime.exit import StartFailed
 _RETRY_S: Final = 0.05
 
 
-def patience_s(call: Invocation) -> float:
+def lock_timeout_s(call: Invocation) -> float:
     """The timeout for a file lock. --timeout=0 waits indefinitely."""
     nanoseconds: int = call.given["timeout"]
     return nanoseconds / 1e9 or inf
 
 
 @contextmanager
-def told(call: str) -> Iterator[None]:
+def file_errors(call: str) -> Iterator[None]:
     """Converts file errors to CommandFailed. `call` names the operation that was attempted first."""
     try:
         yield
@@ -43,17 +43,17 @@ def told(call: str) -> Iterator[None]:
 
 
 @contextmanager
-def locked(path: Path, patience_s: float, *, alone: bool = False, holder: str = "etcd") -> Iterator[int]:
-    """Opens a file for reading, with a lock that excludes etcd. `alone` makes the lock exclusive.
+def locked(path: Path, lock_timeout_s: float, *, exclusive: bool = False, holder: str = "etcd") -> Iterator[int]:
+    """Opens a file for reading, with a lock that excludes etcd. `exclusive` makes the lock exclusive.
 
-    Raises DataDirError if the file is still locked after `patience_s`.
+    Raises DataDirError if the file is still locked after `lock_timeout_s`.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    until_s = time.monotonic() + patience_s
+    until_s = time.monotonic() + lock_timeout_s
     try:
         while True:
             try:
-                fcntl.flock(descriptor, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+                fcntl.flock(descriptor, (fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH) | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
                 if time.monotonic() >= until_s:

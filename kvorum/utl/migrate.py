@@ -45,7 +45,7 @@ class Source(NamedTuple):
     data_dir: str
     wal_dir: str = ""
     without_log: bool = False
-    patience_s: float = 0.0
+    lock_timeout_s: float = 0.0
 
 
 def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) -> None:
@@ -53,7 +53,7 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
     snap = _snap_directory(Path(source.data_dir))
     identity = member.found(resolve)
     with ExitStack() as opened:
-        file = BackupDatabase(opened.enter_context(locked(snap / "db", source.patience_s, alone=True)))
+        file = BackupDatabase(opened.enter_context(locked(snap / "db", source.lock_timeout_s, exclusive=True)))
         index = _applied_index(file)
         written = None if source.without_log else _read_log(source, log)
         if written is not None:

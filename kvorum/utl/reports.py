@@ -17,13 +17,13 @@ from kvorum.node.backup.hashing import NoSuchRevision, hash_kv
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import summarize
-from kvorum.utl.files import locked, patience_s, told
+from kvorum.utl.files import file_errors, lock_timeout_s, locked
 
 
 def status(call: Invocation) -> None:
     """`snapshot status FILE`"""
     path = _only_file(call)
-    with told("stat"), locked(path, patience_s(call)) as descriptor:
+    with file_errors("stat"), locked(path, lock_timeout_s(call)) as descriptor:
         size_bytes = os.fstat(descriptor).st_size
         if not size_bytes:
             raise CommandFailed(f"{path}: the file is empty")
@@ -62,8 +62,8 @@ def hashkv(call: Invocation) -> None:
         raise BadFlag(f"accepts 1 arg(s), received {count}")
     path = _only_file(call)
     with (
-        told("stat"),
-        locked(path, patience_s(call)) as descriptor,
+        file_errors("stat"),
+        locked(path, lock_timeout_s(call)) as descriptor,
         ProgressBar("reading", 2 * os.fstat(descriptor).st_size) as progress,
     ):
         try:

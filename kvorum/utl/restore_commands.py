@@ -12,7 +12,7 @@ from kvorum.telemetry.log import Level, LogFormat, Logger, LogSettings
 from kvorum.urls import parse_urls
 from kvorum.utl import migrate as migrating
 from kvorum.utl import restore as restoring
-from kvorum.utl.files import patience_s, told
+from kvorum.utl.files import file_errors, lock_timeout_s
 from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 
@@ -28,11 +28,11 @@ def restore(call: Invocation) -> None:
     if given["initial-memory-map-size"]:
         log.warn("--initial-memory-map-size has no effect: kvorum maps no database into memory")
     path = Path(given.arguments[0])
-    with told("open"):
+    with file_errors("open"):
         if given["from-wal-dir"] and not (path / "member").is_dir():
             raise CommandFailed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
         if path.is_dir():
-            source = Source(path, given["from-wal-dir"], patience_s(call))
+            source = Source(path, given["from-wal-dir"], lock_timeout_s(call))
             restore_store(source, _member(call), given["bump-revision"], Resolver(log), log)
         else:
             how = restoring.RestoreOptions(given["skip-hash-check"], given["bump-revision"])
@@ -47,8 +47,8 @@ def migrate(call: Invocation) -> None:
     if given.arguments:
         raise CommandFailed("migrate takes no arguments, only flags", EXIT_BAD_ARGUMENTS)
     log = _log()
-    source = migrating.Source(given["from"], given["from-wal-dir"], given["without-log"], patience_s(call))
-    with told("open"):
+    source = migrating.Source(given["from"], given["from-wal-dir"], given["without-log"], lock_timeout_s(call))
+    with file_errors("open"):
         migrating.migrate(source, _member(call), Resolver(log), log)
 
 

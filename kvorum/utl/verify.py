@@ -16,7 +16,7 @@ from kvorum.node.identity import MemberIdentity, read_identity
 from kvorum.node.raft import data_check
 from kvorum.node.raft.wal.read_only import read_log
 from kvorum.node.raft.wal.replay import Replay
-from kvorum.utl.files import patience_s, told
+from kvorum.utl.files import file_errors, lock_timeout_s
 from kvorum.utl.stopped_member import read_store, stopped
 
 
@@ -25,7 +25,7 @@ def verify(call: Invocation) -> None:
     if len(call.given.arguments) != 1:
         raise CommandFailed("verify requires exactly one argument", EXIT_BAD_ARGUMENTS)
     data_dir = call.given.arguments[0]
-    with told("open"), stopped(Path(data_dir, "member"), patience_s(call)):
+    with file_errors("open"), stopped(Path(data_dir, "member"), lock_timeout_s(call)):
         datadir.reject_etcd(data_dir)
         if not Path(data_dir, "member").is_dir():
             raise DataDirError(f"{data_dir} is not a data directory: it has no subdirectory member")
@@ -41,7 +41,7 @@ def verify(call: Invocation) -> None:
 
 def _report(name: str, check: Callable[[], str]) -> bool:
     try:
-        with told("read"):
+        with file_errors("read"):
             summary = check()
     except (CommandFailed, data_check.LogMismatch) as error:
         print(f"{name}: FAILED: {error}", flush=True)

@@ -159,7 +159,7 @@ class Invalidator:
         revision = header_revision(reply)
         cache.saw(revision)
         if cache.listens:
-            lesson = LESSONS.get(path)
+            lesson = ON_SUCCESS.get(path)
             if lesson is not None:
                 try:
                     lesson(self, request, reply, revision)
@@ -173,8 +173,8 @@ class Invalidator:
                 self.cache.saw_compaction(RangeRequest.FromString(request).revision + 1)
         elif code == errors.USER_EMPTY.code and text == errors.USER_EMPTY.message:
             self.cache.clear()  # authentication was enabled: cached responses are no longer public
-        elif not was_rejected(code, text) and path in LESSONS and self.cache.listens:
-            loss = LOSSES.get(path)
+        elif not was_rejected(code, text) and path in ON_SUCCESS and self.cache.listens:
+            loss = ON_UNKNOWN_OUTCOME.get(path)
             if loss is None:
                 self.cache.clear()
                 return
@@ -253,7 +253,7 @@ class Invalidator:
         self.cache.lost_sight(asked.key, asked.range_end)
 
 
-LESSONS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
+ON_SUCCESS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
     paths.PUT: Invalidator.put,
     paths.DELETE_RANGE: Invalidator.delete_range,
     paths.TXN: Invalidator.txn,
@@ -268,7 +268,7 @@ LESSONS: Final[dict[str, Callable[[Invalidator, bytes, bytes, int], None]]] = {
 }
 """Invalidation handlers by gRPC path. Each takes (request, response, revision)."""
 
-LOSSES: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
+ON_UNKNOWN_OUTCOME: Final[dict[str, Callable[[Invalidator, bytes], None]]] = {
     paths.PUT: Invalidator.lost_put,
     paths.DELETE_RANGE: Invalidator.lost_delete,
 }

@@ -10,7 +10,7 @@ from kvorum.client.transport.interfaces import Transport
 from kvorum.errors import ApiError, Code
 from kvorum.methods import CAMPAIGN, LOCK, RANGE, RANGE_STREAM, WATCH
 from kvorum.proxy import calls
-from kvorum.proxy.cache.invalidation import LESSONS, Invalidator, header_revision, is_serializable, linearizable
+from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, header_revision, is_serializable, linearizable
 from kvorum.proxy.cache.range_cache import CACHE_BYTES, MAX_SHARE
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.large_reads import BudgetedCall, LargeReads
@@ -29,9 +29,9 @@ _LEARNT_STREAMS: Final = frozenset({RANGE_STREAM, LOCK, CAMPAIGN})
 class InvalidatingUpstream:
     """An upstream wrapper that reports responses to the cache. `CachedReads` reports Range responses itself."""
 
-    def __init__(self, upstream: Transport, learner: Invalidator) -> None:
+    def __init__(self, upstream: Transport, invalidator: Invalidator) -> None:
         self._upstream = upstream
-        self._learner = learner
+        self._invalidator = invalidator
 
     def call(
         self,
@@ -42,7 +42,7 @@ class InvalidatingUpstream:
         timeout_s: float | None = None,
     ) -> None:
         """See Upstream."""
-        if path in LESSONS:
+        if path in ON_SUCCESS:
             done = partial(self._learn, path, message, done)
         self._upstream.call(path, message, done, metadata, timeout_s)
 
@@ -55,24 +55,24 @@ class InvalidatingUpstream:
     ) -> ClientStream:
         """See Upstream."""
         if path == WATCH:
-            handler = _Watching(self._learner, handler)
+            handler = _WatchObserver(self._invalidator, handler)
         elif path in _LEARNT_STREAMS:
-            handler = _Learning(self._learner, path, handler)
+            handler = _StreamObserver(self._invalidator, path, handler)
         return self._upstream.open(path, handler, metadata, timeout_s)
 
     def _learn(self, path: str, request: bytes, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
         if code:
-            self._learner.on_failure(path, request, code, text)
+            self._invalidator.on_failure(path, request, code, text)
         else:
-            self._learner.on_reply(path, request, reply)
+            self._invalidator.on_reply(path, request, reply)
         done(code, text, reply)
 
 
-class _Learning:
+class _StreamObserver:
     """A stream handler that reports the first response to the cache."""
 
-    def __init__(self, learner: Invalidator, path: str, handler: CallHandler) -> None:
-        self._learner = learner
+    def __init__(self, invalidator: Invalidator, path: str, handler: CallHandler) -> None:
+        self._invalidator = invalidator
         self._path = path
         self._handler = handler
         self._first = True
@@ -81,23 +81,23 @@ class _Learning:
     def on_message(self, message: bytes) -> None:
         if self._first:
             self._first = False
-            self._learner.on_first_part(self._path, message)
+            self._invalidator.on_first_part(self._path, message)
         self._handler.on_message(message)
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         self._handler.on_end(code, text, trailers)
 
 
-class _Watching:
+class _WatchObserver:
     """A watch stream handler that reports events to the cache."""
 
-    def __init__(self, learner: Invalidator, handler: CallHandler) -> None:
-        self._learner = learner
+    def __init__(self, invalidator: Invalidator, handler: CallHandler) -> None:
+        self._invalidator = invalidator
         self._handler = handler
         self.on_writable = handler.on_writable
 
     def on_message(self, message: bytes) -> None:
-        self._learner.on_events(message)
+        self._invalidator.on_events(message)
         self._handler.on_message(message)
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
@@ -123,7 +123,7 @@ class CachedReads:
         self,
         reads: LargeReads,
         callers: Callers,
-        learner: Invalidator,
+        invalidator: Invalidator,
         *,
         ordered: bool,
         owned: Callable[[bytes], bytes | None] | None = None,
@@ -131,7 +131,7 @@ class CachedReads:
         """`owned` returns the response for a key that this proxy owns through key leasing, or None."""
         self._reads = reads
         self._resolve = callers.resolve_or_wait
-        self._learner = learner
+        self._invalidator = invalidator
         self._ordered = ordered
         self._owned = owned
 
@@ -144,10 +144,10 @@ class CachedReads:
         return {}
 
     def _handle(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        learner = self._learner
+        invalidator = self._invalidator
         try:
             caller = self._resolve(connection, head)
-            request, passage = (message, None) if caller.plain else caller.enter(RANGE, message)
+            request, response_filter = (message, None) if caller.plain else caller.enter(RANGE, message)
         except ApiError as error:
             connection.fail(stream_id, *error.status)
             return
@@ -159,31 +159,31 @@ class CachedReads:
             if self._owned is not None:
                 reply = self._owned(request)
                 if reply is not None:
-                    _show(connection, stream_id, passage, 0, "", reply)
+                    _show(connection, stream_id, response_filter, 0, "", reply)
                     return
-            kept, serializable = learner.ask(caller.prefix, message, connection.now)
+            kept, serializable = invalidator.ask(caller.prefix, message, connection.now)
             if kept is not None:
-                if passage is not None:
-                    passage.end(0)
+                if response_filter is not None:
+                    response_filter.end(0)
                 if caller.tenant is not None:
                     caller.tenant.read.charge(len(kept))
                 connection.reply(stream_id, kept)
                 return
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
-        call = _Range(self._reads, connection, stream_id, head, caller, request, passage)
-        call.learner, call.message, call.pieces = learner, message, None
-        call.seen = learner.cache.newest if serializable and self._ordered else 0
+        call = _Range(self._reads, connection, stream_id, head, caller, request, response_filter)
+        call.invalidator, call.message, call.pieces = invalidator, message, None
+        call.seen = invalidator.cache.newest if serializable and self._ordered else 0
         call.send()
 
 
 class _Range(BudgetedCall):
     """A Range call that is forwarded to a member."""
 
-    __slots__ = ("learner", "message", "pieces", "seen")
+    __slots__ = ("invalidator", "message", "pieces", "seen")
 
     path = RANGE
-    learner: Invalidator
+    invalidator: Invalidator
     message: bytes
     """The request as the client sent it."""
     seen: int
@@ -229,11 +229,11 @@ class _Range(BudgetedCall):
 
     def _respond(self, code: int, text: str, reply: bytes) -> None:
         if code:
-            self.learner.on_failure(RANGE, self._request, code, text)
+            self.invalidator.on_failure(RANGE, self._request, code, text)
         caller, connection = self._caller, self._connection
         shown = _show(connection, self._stream_id, self._response_filter, code, text, reply)
         if shown is not None:
-            self.learner.on_range(
+            self.invalidator.on_range(
                 caller.prefix, self.message, self._request, reply, shown, connection.now, is_for_all=is_anybody(caller)
             )
 
@@ -257,18 +257,23 @@ class _Range(BudgetedCall):
             connection.reply(stream_id, b"".join(pieces))
         is_cached = is_anybody(caller) and size_bytes <= CACHE_BYTES // MAX_SHARE
         shown = b"".join(pieces) if is_cached else b""
-        self.learner.on_range(
+        self.invalidator.on_range(
             caller.prefix, self.message, self._request, pieces[0], shown, connection.now, is_for_all=is_cached
         )
         self._count_reply()
 
 
 def _show(
-    connection: ServerConnection, stream_id: int, passage: ResponseFilter | None, code: int, text: str, reply: bytes
+    connection: ServerConnection,
+    stream_id: int,
+    response_filter: ResponseFilter | None,
+    code: int,
+    text: str,
+    reply: bytes,
 ) -> bytes | None:
     """Responds to the client. Returns the response sent, or None after an error."""
-    if passage is not None:
-        code, text, reply = passage.settle(code, text, reply)
+    if response_filter is not None:
+        code, text, reply = response_filter.settle(code, text, reply)
     if code:
         connection.fail(stream_id, code, text)
         return None

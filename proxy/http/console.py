@@ -34,7 +34,7 @@ SUBTREES: Final = (PREFIX.rstrip("/"), ROOT)
 
 COUNT_ALL: Final = RangeRequest(key=b"\0", range_end=b"\0", count_only=True).SerializeToString()
 
-FROM_ELSEWHERE: Final = "cross-origin request rejected: the Origin header does not match this proxy's address\n"
+CROSS_ORIGIN: Final = "cross-origin request rejected: the Origin header does not match this proxy's address\n"
 
 
 class ConsoleHttp:
@@ -54,7 +54,7 @@ class ConsoleHttp:
             exchange.respond(*elsewhere)
         elif request.path.startswith((PREFIX, BETA_PREFIX)):
             if request.is_cross_origin:
-                request.text(403, FROM_ELSEWHERE)
+                request.text(403, CROSS_ORIGIN)
             else:
                 self._gateway.handle(request)
         elif not request.path.startswith(f"{ROOT}/"):

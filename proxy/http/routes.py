@@ -52,18 +52,18 @@ class HttpRoutes:
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
             exchange.respond(405, headers, b"Method Not Allowed\n")
         elif path == "/health":
-            health.check_get(self._upstream, lambda reason: _say_health(exchange, reason))
+            health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/health":
-            health.check_all(self._upstream, lambda reason: _say_health(exchange, reason))
+            health.check_all(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/metrics":
-            self._spawn(self._say_own_metrics(exchange))
+            self._spawn(self._send_own_metrics(exchange))
         else:
-            self._spawn(self._say_member_metrics(exchange))
+            self._spawn(self._send_member_metrics(exchange))
 
-    async def _say_own_metrics(self, exchange: Exchange) -> None:
+    async def _send_own_metrics(self, exchange: Exchange) -> None:
         exchange.respond(200, (METRICS,), await self._own_metrics())
 
-    async def _say_member_metrics(self, exchange: Exchange) -> None:
+    async def _send_member_metrics(self, exchange: Exchange) -> None:
         """Serve the metrics of the first member that responds, trying them in random order."""
         endpoints = self._upstream.endpoints.all
         random.shuffle(endpoints)
@@ -77,7 +77,7 @@ class HttpRoutes:
         exchange.respond(500, (TEXT, NO_SNIFF), b"Internal server error\n")
 
 
-def _say_health(exchange: Exchange, reason: str | None) -> None:
+def _send_health(exchange: Exchange, reason: str | None) -> None:
     if reason is None:
         exchange.respond(200, (JSON,), HEALTHY)
     else:

@@ -19,8 +19,8 @@ _MAX_HEAD_BYTES: Final = 11
 class RangeChunks:
     """A collector of response chunks, which stay unchanged without a filter. Both methods raise ApiError."""
 
-    def __init__(self, passage: ResponseFilter | None) -> None:
-        self._response_filter = passage
+    def __init__(self, response_filter: ResponseFilter | None) -> None:
+        self._response_filter = response_filter
         self._pieces: list[bytes] = []
         self._buffer = bytearray()
 

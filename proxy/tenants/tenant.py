@@ -145,7 +145,7 @@ class Tenant:
         """Rejected calls, by limit name."""
         self._waiting: list[Retry] = []
         self._waiting_bytes = 0
-        self._look: bool | None = None  # the result of the refresh, while its waiting calls are retried
+        self._refreshed: bool | None = None  # the result of the refresh, while its waiting calls are retried
         self.on_waiting: Callable[[Tenant], None] | None = None
         """Called when calls start to wait. It must refresh the usage and then call `resume`."""
         self.update(entry)
@@ -178,7 +178,7 @@ class Tenant:
 
         Raises ApiError if the call is denied, and AdmissionPending if the usage must be refreshed first.
         """
-        if self._look is None:
+        if self._refreshed is None:
             self.count_request(path)
         if path == ALARM:
             _check_alarm(message)
@@ -285,8 +285,8 @@ class Tenant:
     # Keys and bytes.
 
     def _check_growth(self, usage: Usage, growth: Growth, size_bytes: int) -> None:
-        is_final = self._look is not None or self._waiting_bytes + size_bytes > MOST_WAITING_BYTES
-        if usage.revision is None or not (usage.is_followed or self._look):
+        is_final = self._refreshed is not None or self._waiting_bytes + size_bytes > MOST_WAITING_BYTES
+        if usage.revision is None or not (usage.is_followed or self._refreshed):
             if is_final:
                 text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
                 raise ApiError(Status(Code.UNAVAILABLE, text))
@@ -313,12 +313,12 @@ class Tenant:
 
     def resume(self, waiting: list[Retry], *, found: bool) -> None:
         """Retries or fails calls after a refresh. `found` means that the usage is current as of the refresh's start."""
-        self._look = found
+        self._refreshed = found
         try:
             for retry in waiting:
                 retry(None)
         finally:
-            self._look = None
+            self._refreshed = None
 
     def end_waiting(self, status: Status) -> None:
         """Fails waiting calls when the tenant is removed or the proxy stops."""

@@ -51,8 +51,8 @@ CALL_TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 0.5
 TICK_S: Final = 1.0
 PROGRESS_S: Final = 0.05
-LOOK_PAUSE_S: Final = 0.02
-LOOK_S: Final = 5.0
+REFRESH_PAUSE_S: Final = 0.02
+REFRESH_TIMEOUT_S: Final = 5.0
 """Timeout of a refresh, after which the current counts are used."""
 
 
@@ -220,7 +220,7 @@ class UsageTracker:
     def _on_waiting(self, tenant: Tenant) -> None:
         follower = self._by_tenant.get(tenant)
         if follower is not None:
-            follower.look()
+            follower.refresh()
 
     def _tick(self) -> None:
         self._timer = self.call_later(TICK_S, self._tick)
@@ -271,7 +271,7 @@ class UsageWatch:
         self.usage = usage
         self.watch_id = watch_id
         self._stopped = False
-        self._looking: list[Retry] | None = None  # the calls that wait for this refresh
+        self._refreshing: list[Retry] | None = None  # the calls that wait for this refresh
         self._pausing = False
         self._target: int | None = None
 
@@ -280,8 +280,8 @@ class UsageWatch:
         self._stopped = True
         if self.usage.is_followed:
             self._tracking.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=self.watch_id)))
-        waiting = [*(self._looking or ()), *self._tenant.take_waiting()]
-        self._looking = None
+        waiting = [*(self._refreshing or ()), *self._tenant.take_waiting()]
+        self._refreshing = None
         return waiting
 
     # Reading.
@@ -388,55 +388,57 @@ class UsageWatch:
 
     # Refreshes.
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Start a refresh for the waiting calls. If one is in progress, they wait for the next."""
-        if self._looking is not None or self._pausing or self._stopped:
+        if self._refreshing is not None or self._pausing or self._stopped:
             return
-        looking = self._tenant.take_waiting()
-        if not looking:
+        refreshing = self._tenant.take_waiting()
+        if not refreshing:
             return
-        self._looking = looking
+        self._refreshing = refreshing
         self._target = None
         tracking = self._tracking
 
         def done(code: int, _text: str, reply: RangeResponse) -> None:
-            if self._looking is not looking:
+            if self._refreshing is not refreshing:
                 return
             if code:
                 self._end_look(found=False)
                 return
             self._target = reply.header.revision
-            self._go_on()
+            self._await_target()
 
         def give_up() -> None:
-            if self._looking is looking:
+            if self._refreshing is refreshing:
                 self._end_look(found=False)
 
-        tracking.call_later(LOOK_S, give_up)
+        tracking.call_later(REFRESH_TIMEOUT_S, give_up)
         self.ask_revision(done)
 
     def _check_look(self) -> None:
-        if self._looking is not None and self._target is not None and (self.usage.revision or 0) >= self._target:
+        if self._refreshing is not None and self._target is not None and (self.usage.revision or 0) >= self._target:
             self._end_look(found=True)
 
-    def _go_on(self) -> None:
+    def _await_target(self) -> None:
         """Request progress until the target revision is reached."""
-        looking = self._looking
+        refreshing = self._refreshing
         self._check_look()
-        if self._looking is not None and self._looking is looking:
+        if self._refreshing is not None and self._refreshing is refreshing:
             self._tracking.ask_progress()
-            self._tracking.call_later(PROGRESS_S, lambda: self._go_on() if self._looking is looking else None)
+            self._tracking.call_later(
+                PROGRESS_S, lambda: self._await_target() if self._refreshing is refreshing else None
+            )
 
     def _end_look(self, *, found: bool) -> None:
-        looking, self._looking = self._looking, None
+        refreshing, self._refreshing = self._refreshing, None
         self._pausing = True  # limits the refreshes that a retrying tenant can cause
-        self._tracking.call_later(LOOK_PAUSE_S, self._end_pause)
-        if looking:
-            self._tenant.resume(looking, found=found)
+        self._tracking.call_later(REFRESH_PAUSE_S, self._end_pause)
+        if refreshing:
+            self._tenant.resume(refreshing, found=found)
 
     def _end_pause(self) -> None:
         self._pausing = False
-        self.look()
+        self.refresh()
 
 
 class _Replies:

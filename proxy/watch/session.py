@@ -401,7 +401,7 @@ class WatchSession:
             self._learn_version()
         self._later("refresh", REFRESH_S, self._refresh)
 
-    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
+    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         if line is not self._live:
             return
         if revision < self._told:
@@ -422,10 +422,10 @@ class WatchSession:
     def _open_stream(self, line: UpstreamWatchStream) -> UpstreamStream:
         return self._shared.upstream.open(WATCH, line, self.metadata)
 
-    def on_line_message(self, line: UpstreamWatchStream) -> None:
+    def on_upstream_message(self, line: UpstreamWatchStream) -> None:
         self._pauses[line] = RETRY_FIRST_S
 
-    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
         if self._closed:
             return
         if is_refusal(code, text) or text == errors.NO_LEADER.message:

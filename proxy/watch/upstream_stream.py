@@ -77,13 +77,13 @@ class UpstreamStream(Protocol):
 class StreamOwner(Protocol):
     """The receiver of notifications that concern the whole upstream stream."""
 
-    def on_line_message(self, line: UpstreamWatchStream) -> None:
+    def on_upstream_message(self, line: UpstreamWatchStream) -> None:
         """A message arrived, so the stream is healthy."""
 
-    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
+    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
 
-    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
         """The stream was closed."""
 
     def on_login_needed(self) -> None:
@@ -206,7 +206,7 @@ class UpstreamWatchStream:
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         if self._stream is not None:
             self._stream = None
-            self._owner.on_line_lost(self, code, text)
+            self._owner.on_upstream_lost(self, code, text)
 
     def on_message(self, message: bytes) -> None:
         if self._stream is None:
@@ -215,9 +215,9 @@ class UpstreamWatchStream:
             reply = WatchResponse.FromString(message)
         except DecodeError as error:
             self.close()
-            self._owner.on_line_lost(self, Code.INTERNAL, f"malformed response: {error}")
+            self._owner.on_upstream_lost(self, Code.INTERNAL, f"malformed response: {error}")
             return
-        self._owner.on_line_message(self)
+        self._owner.on_upstream_message(self)
         kind = kind_of(reply)
         if kind is ReplyKind.EVENTS:
             watch = self._by_number.get(reply.watch_id)
@@ -237,7 +237,7 @@ class UpstreamWatchStream:
                 # etcd's proxy does this (PX9); responses cannot be attributed on such a stream
                 self.close()
                 text = f"etcdserver: watch {reply.watch_id} was created without a request: is this endpoint a member?"
-                self._owner.on_line_lost(self, Code.UNIMPLEMENTED, text)
+                self._owner.on_upstream_lost(self, Code.UNIMPLEMENTED, text)
         elif kind is ReplyKind.REFUSED:
             refused = self._by_number.get(reply.watch_id)
             if refused is not None:
@@ -282,7 +282,7 @@ class UpstreamWatchStream:
                     watch.group.on_progress(revision)
                 else:
                     watch.group.advance(watch.cohort, revision + 1)
-        self._owner.on_line_progress(self, covered, revision, header)
+        self._owner.on_upstream_progress(self, covered, revision, header)
 
     def _on_ended(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         """Handles a watch that the member canceled or rejected."""

@@ -52,7 +52,7 @@ class Lives:
 def serve(monkeypatch: pytest.MonkeyPatch, config: ProxyConfig, place: BoundSocket, lives: Lives) -> int:
     monkeypatch.setattr(supervisor, "run", lives)
     monkeypatch.setattr(supervisor, "RESTART_WAIT_S", 0.0)
-    return supervisor._serve_alone(WorkerContext(config, 0, None, place, None), LOG)
+    return supervisor._serve_single(WorkerContext(config, 0, None, place, None), LOG)
 
 
 def test_a_failure_is_followed_by_another_life(

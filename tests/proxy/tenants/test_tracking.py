@@ -24,9 +24,9 @@ from kvorum.proxy.tenants.namespaces_file import Limits, NamespacesFile, Reader,
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tracking import (
     FIRST_PAGE_KEYS,
-    LOOK_PAUSE_S,
-    LOOK_S,
     PROGRESS_S,
+    REFRESH_PAUSE_S,
+    REFRESH_TIMEOUT_S,
     RETRY_S,
     TICK_S,
     UsageTracker,
@@ -260,7 +260,7 @@ def test_a_look_finds_what_was_deleted() -> None:
     followed.events(watch_id, (b"k", None), revision=11)
     assert outcomes[0] == [None]
     # The first call made the look begin; the others came later, and are in the next.
-    followed.clock.advance(LOOK_PAUSE_S)
+    followed.clock.advance(REFRESH_PAUSE_S)
     followed.upstream.answer(RANGE, RangeResponse(header={"revision": 11}))
     assert outcomes[1] == [None]  # the same key
     assert outcomes[2][0] is not None
@@ -271,7 +271,7 @@ def test_a_look_that_takes_too_long_ends_with_what_is_known() -> None:
     followed = Followed(keys=1)
     followed.started([b"k"])
     outcome = followed.put_later(b"l")
-    followed.clock.advance(LOOK_S)
+    followed.clock.advance(REFRESH_TIMEOUT_S)
     assert outcome[0] is not None
     assert outcome[0].code == Code.RESOURCE_EXHAUSTED
 
@@ -286,7 +286,7 @@ def test_calls_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         followed.put(b"l")
     assert raised.value.status.message == 'tenant "a" is over its limit: keys is 1'
     followed.upstream.answer(RANGE, RangeResponse(header={"revision": 10}))
-    followed.clock.advance(LOOK_PAUSE_S)
+    followed.clock.advance(REFRESH_PAUSE_S)
     followed.upstream.answer(RANGE, RangeResponse(header={"revision": 10}))
     assert [len(outcome) for outcome in waiting] == [1, 1]
 
@@ -303,7 +303,7 @@ def test_a_look_that_fails_ends_with_what_is_known() -> None:
 def test_before_the_namespace_was_read_writes_wait_and_end_as_unavailable() -> None:
     followed = Followed()
     outcome = followed.put_later(b"k")
-    followed.clock.advance(LOOK_S)
+    followed.clock.advance(REFRESH_TIMEOUT_S)
     assert outcome == [Status(Code.UNAVAILABLE, 'the storage usage of tenant "a" is temporarily unknown')]
     with pytest.raises(ApiError):  # what needs no figure does not wait
         followed.tenant.enter("/etcdserverpb.KV/Compact", b"")

@@ -202,12 +202,12 @@ class Owner:
     def __init__(self) -> None:
         self.covered: list[int] = []
 
-    def on_line_message(self, line: UpstreamWatchStream) -> None: ...
+    def on_upstream_message(self, line: UpstreamWatchStream) -> None: ...
 
-    def on_line_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
+    def on_upstream_progress(self, line: UpstreamWatchStream, covered: int, revision: int, header: bytes) -> None:
         self.covered.append(covered)
 
-    def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None: ...
+    def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None: ...
 
 
 class Progressing(Group):
@@ -277,7 +277,7 @@ def test_the_end_of_a_stream_is_told_once() -> None:
     lost: list[int] = []
 
     class Counting(Owner):
-        def on_line_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
+        def on_upstream_lost(self, line: UpstreamWatchStream, code: int, text: str) -> None:
             lost.append(code)
 
     line = UpstreamWatchStream(Counting(), lambda _: cast(UpstreamStream, PatientStream()))
