@@ -46,7 +46,7 @@ def test_what_is_no_file_stays(tmp_path):
     with start_reference() as server:
         for name in ("pipe", "folder", "link"):
             said = run(OURS, server, f"snapshot save {tmp_path}/{name}")
-            why = f"Error: could not save the snapshot: {tmp_path}/{name}: is no ordinary file"
+            why = f"Error: could not save the snapshot: {tmp_path}/{name}: not a regular file"
             assert (said.status, said.error) == (5, why)
         assert sorted(path.name for path in tmp_path.iterdir()) == ["folder", "link", "pipe"]
         assert (tmp_path / "pipe").is_fifo()
