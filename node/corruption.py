@@ -220,12 +220,12 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
 # Wire format of GET /members/hashkv (H13).
 
 
-def pack_question(revision: int) -> bytes:
+def pack_hash_request(revision: int) -> bytes:
     """The body of a request for the hash at a revision."""
     return orjson.dumps({"revision": revision})
 
 
-def read_question(body: bytes | bytearray) -> int:
+def read_hash_request(body: bytes | bytearray) -> int:
     """Decodes the requested revision (0: current). Raises ValueError."""
     fields = orjson.loads(body)
     revision = fields.get("revision", 0) if isinstance(fields, dict) else None

@@ -20,7 +20,7 @@ def server_context(tls: ClientTls | PeerTls) -> ssl.SSLContext:
         Path(tls.cert_file),
         Path(tls.key_file),
         client_ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
-        client_auth=asks_for_certificates(tls),
+        client_auth=requires_certificates(tls),
         ciphers=":".join(tls.cipher_suites) or None,
         versions=(tls.min_version, tls.max_version),
         guard=_guard(tls),
@@ -52,7 +52,7 @@ def connecting(tls: PeerTls, log: Logger) -> ssl.SSLContext:
     return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))
 
 
-def asks_for_certificates(tls: ClientTls | PeerTls) -> bool:
+def requires_certificates(tls: ClientTls | PeerTls) -> bool:
     """Whether client certificates are required; a CN or host name allow-list implies that.
 
     Self-signed peer certificates cannot be verified, so with auto TLS only an allow-list counts.
@@ -90,7 +90,7 @@ def _provide(tls: ClientTls | PeerTls, urls: Sequence[Url], years: int, log: Log
 def _check_listener(tls: ClientTls | PeerTls, log: Logger) -> None:
     check_readable(tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     server_context(tls)
-    if tls.crl_file and not asks_for_certificates(tls):
+    if tls.crl_file and not requires_certificates(tls):
         log.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
 
 

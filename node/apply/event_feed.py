@@ -27,7 +27,7 @@ from kvorum.node.links.events import (
     encode_revision,
 )
 
-MAX_ASKS: Final = 2
+MAX_REQUESTS: Final = 2
 """Watch has at most one marker request and one history request in flight."""
 
 
@@ -54,7 +54,7 @@ class EventFeed:
     def __init__(self, history: ReadHistory, with_users: Callable[[], bool] = lambda: False) -> None:
         """`with_users` returns whether authentication is enabled."""
         self._history = history
-        self._with_users = with_users
+        self._auth_enabled = with_users
         self.wants_events = False
         self.wants_prev = False
         self.revision = 0
@@ -89,7 +89,7 @@ class EventFeed:
 
     def on_ask(self, data: bytes, at: int) -> None:
         """Queues the WATCH_ASK payload at offset `at`; `take` responds to it."""
-        assert len(self._asks) < MAX_ASKS, "watch has too many asks under way"
+        assert len(self._asks) < MAX_REQUESTS, "watch has too many asks under way"
         self._asks.append(decode_ask(data, at))
 
     @property
@@ -131,7 +131,7 @@ class EventFeed:
             if isinstance(ask, MarkerRequest):
                 self.wants_events = ask.want_events
                 self.wants_prev = ask.want_prev
-                items.append(encode_marker(ask.ask, revision, compacted, self._with_users()))
+                items.append(encode_marker(ask.ask, revision, compacted, self._auth_enabled()))
             else:
                 self._reading = self._reading or self._slice(ask, compacted)
                 item = next(self._reading)

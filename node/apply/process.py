@@ -79,7 +79,7 @@ LONG_READS_TURN_S: Final = 0.001
 
 TASK_TIMEOUT_S: Final = 0.01
 
-LOOK_BYTES: Final = 1 << 20
+SPACE_CHECK_BYTES: Final = 1 << 20
 """After this many logged bytes, quota and disk space are checked without waiting for the tick."""
 
 EXPIRY_S: Final = 0.05
@@ -129,12 +129,12 @@ class Apply:
         self._alarms = Alarms(database.table(alarms.TABLE))
         self._membership = Membership(database.table(membership.TABLE))
         self._outbox = Outbox(links.outlet, links.send)
-        self._figures = ApplyMetrics()
-        self._times = ApplyTimer(SlowLog(logger.warn, config.warning_apply_duration_s), self._figures, host.now)
+        self._metrics = ApplyMetrics()
+        self._times = ApplyTimer(SlowLog(logger.warn, config.warning_apply_duration_s), self._metrics, host.now)
         self._compactor = Compactor(
             store.compaction,
             self._outbox,
-            self._figures,
+            self._metrics,
             host.now,
             logger,
             batch_limit=config.compaction_batch_limit,
@@ -159,7 +159,7 @@ class Apply:
         self._reads = ReadDispatcher(
             self._machine,
             self._outbox,
-            self._figures,
+            self._metrics,
             self._leadership,
             host.now,
             host.run_in_thread,
@@ -167,13 +167,13 @@ class Apply:
             request_timeout_s=request_timeout_s,
             times=self._times,
             tokens=tokens,
-            on_defragment=self._tell_defragmenting,
+            on_defragment=self._report_defragmenting,
         )
         self._feed = EventFeed(store.history_steps, lambda: self._machine.users.enabled)
         logger.info("opened the database", took_s=round(host.now() - started, 3), revision=store.revision)
         self._read_index = self._reads.read_index
         self._serving = False
-        self._members_told = 0  # the membership's change count when last reported
+        self._members_reported = 0  # the membership's change count when last reported
         self._has_progress = False  # not yet reported to raft
         self._progress_at = 0.0
         self._writes = WritePipeline(
@@ -188,7 +188,7 @@ class Apply:
             on_error=self._on_commit_error,
         )
         self._requests_committed = 0
-        self._bytes_since_look = 0
+        self._bytes_since_check = 0
         self._next_tick_at = 0.0
         self._more_reads = False
         self._background_at = 0.0
@@ -213,7 +213,7 @@ class Apply:
             read=host.read_checkpoint,
             now=host.now,
             free_bytes=host.free_bytes,
-            took=self._figures.snapshot_s.observe,
+            took=self._metrics.snapshot_s.observe,
         )
         self._backups = Backups(
             database,
@@ -222,7 +222,7 @@ class Apply:
             run_in_thread=host.run_in_thread,
             now=host.now,
             free_bytes=host.free_bytes,
-            took=self._figures.snapshot_s.observe,
+            took=self._metrics.snapshot_s.observe,
             on_damage=self._health.on_read_error,
         )
 
@@ -232,7 +232,7 @@ class Apply:
         cursor = self._machine.cursor
         members = self._membership.state().SerializeToString()
         links.send_control(Process.RAFT, Kind.APPLIED, APPLIED.pack(cursor.index, cursor.term) + members)
-        self._tell_members()
+        self._report_members()
         links.open(Process.RAFT, Kind.ENTRIES)
         links.open(Process.RAFT, Kind.AHEAD)
         links.open(Process.RAFT, Kind.REPLIES)
@@ -283,7 +283,7 @@ class Apply:
             else:
                 self._on_data(frame)
         if self._read_index.waiting:
-            self._ask_index(now)
+            self._request_read_index(now)
         if writes.has_entries:
             writes.execute(now)
             now = self._after_execution()
@@ -308,7 +308,7 @@ class Apply:
         """Returns the current time. New leases start from it, so slow execution never shortens them."""
         now = self._now()
         self._reads.leases.retry()
-        if self._members_told != self._membership.changes or not self._store.compaction.idle:
+        if self._members_reported != self._membership.changes or not self._store.compaction.idle:
             self._writes.commit(now)
             self._background_at = 0.0
         return now
@@ -335,7 +335,7 @@ class Apply:
             self._next_tick_at = now + TICK_S
             self._tick(now)
         if self._has_progress and now >= self._progress_at:
-            self._tell_progress(now)
+            self._report_progress(now)
         self._outbox.flush()
         self._background_at = now if self._more_tasks else self._background_due_at(now)
 
@@ -354,7 +354,7 @@ class Apply:
             and self._leadership.settled
             and self._reads.none_wait
             and self._store.compaction.idle
-            and self._members_told == self._membership.changes
+            and self._members_reported == self._membership.changes
             and not self._lessor.backlog
         )
 
@@ -377,7 +377,7 @@ class Apply:
         elif kind == Kind.BACKUP_ASK:
             self._backups.ask(frame.sender, *BACKUP_ASK.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.STATE_ASK:
-            state = state_of(self._child, self._machine, self._reads, self._figures, self._times, self._health)
+            state = state_of(self._child, self._machine, self._reads, self._metrics, self._times, self._health)
             self._links.send_control(frame.sender, Kind.STATE, answer(frame, state))
         elif kind == Kind.LEADING:
             term, valid_until = LEADING.unpack_from(data, HEADER_BYTES)
@@ -413,7 +413,7 @@ class Apply:
                 serving = SERVING.pack(self._store.revision, self._machine.users.enabled)
                 self._links.send_control(front, Kind.SERVING, serving)
 
-    def _ask_index(self, now: float) -> None:
+    def _request_read_index(self, now: float) -> None:
         """Sends a ReadIndex request if due, also covering the reads just received, and fails timed-out reads."""
         read_index = self._read_index
         due_at = read_index.due_at
@@ -427,19 +427,19 @@ class Apply:
         if not self._reads.on_forwards(frame):
             self._logger.warn("dropped an invalid message forwarded by a peer", size=frame.end - frame.start)
 
-    def _tell_members(self) -> None:
-        self._members_told = self._membership.changes
+    def _report_members(self) -> None:
+        self._members_reported = self._membership.changes
         members = self._membership.state().SerializeToString()
         for process in (Process.RAFT, *self._fronts):
             self._links.send_control(process, Kind.MEMBERS, members)
 
-    def _tell_defragmenting(self, is_in_progress: bool) -> None:
+    def _report_defragmenting(self, is_in_progress: bool) -> None:
         """Has the fronts report NOT_SERVING during defragmentation, if the feature gate is enabled (MA19)."""
         if STOP_ON_DEFRAGMENT in self._config.feature_gates:
             for front in self._fronts:
                 self._links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_in_progress))
 
-    def _tell_progress(self, now: float) -> None:
+    def _report_progress(self, now: float) -> None:
         self._has_progress = False
         self._progress_at = now + PROGRESS_S
         self._links.send_control(Process.RAFT, Kind.PROGRESS, PROGRESS.pack(self._machine.applied_index))
@@ -456,22 +456,22 @@ class Apply:
         self._outbox.flush()
 
     def _on_commit(self, size_bytes: int, took_s: float) -> None:
-        self._figures.commit_s.observe(took_s)
+        self._metrics.commit_s.observe(took_s)
         self._has_progress = True
         self._background_at = min(self._background_at, self._progress_at)
         requests = self._machine.requests
         self._flusher.wrote(requests - self._requests_committed, size_bytes)
         self._requests_committed = requests
-        self._bytes_since_look += size_bytes
-        if self._bytes_since_look >= LOOK_BYTES:
+        self._bytes_since_check += size_bytes
+        if self._bytes_since_check >= SPACE_CHECK_BYTES:
             self._watch_space()
-        if self._members_told != self._membership.changes:
-            self._tell_members()
+        if self._members_reported != self._membership.changes:
+            self._report_members()
         self._feed_events()
 
     def _on_commit_error(self, error: Exception) -> None:
         # A defragmentation that has found the damage responds before the member exits.
-        if is_damage(error) and not self._figures.defrag_inflight:
+        if is_damage(error) and not self._metrics.defrag_inflight:
             raise error
         self._logger.error("cannot write to the database, trying again", error=str(error))
         if is_disk_full(error):
@@ -481,7 +481,7 @@ class Apply:
         if self._serving:
             expired = self._lessor.expired(now)
             if expired:
-                self._figures.expired_leases += len(expired)
+                self._metrics.expired_leases += len(expired)
                 self._own.revoke(expired)
             checkpoints = self._lessor.checkpoints(now)
             if checkpoints:
@@ -490,7 +490,7 @@ class Apply:
     def _feed_events(self) -> None:
         events = self._store.take_events()
         if events:
-            self._figures.on_events(events)
+            self._metrics.on_events(events)
             if self._feed.takes_prev:
                 try:
                     self._store.load_previous(events)
@@ -522,7 +522,7 @@ class Apply:
 
     def _watch_space(self) -> None:
         """Raises NOSPACE when the quota or the disk runs out, and flushes if that is due."""
-        self._bytes_since_look = 0
+        self._bytes_since_check = 0
         database = self._store.database
         free_bytes = self._host.free_bytes()
         unflushed_bytes = database.unflushed_bytes

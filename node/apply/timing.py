@@ -58,7 +58,7 @@ class ApplyTimer:
     def __init__(self, lines: SlowLog, figures: ApplyMetrics, now: Callable[[], float]) -> None:
         self._lines = lines
         self._limit_s = lines.limit_s
-        self._figures = figures
+        self._metrics = figures
         self._now = now
         self._apply_s = Histograms("etcd_server_apply_duration_seconds")
         self._range_s = Histograms("etcd_server_range_duration_seconds")
@@ -67,8 +67,8 @@ class ApplyTimer:
         self._put_s = self._apply_s.of(VERSION, REQUEST_TYPES[Op.PUT], SUCCESS[True])
         self._short_range_s = self._range_s.of(SUCCESS[True])
         self._range_request_s = self._request_s.of(REQUEST_TYPES[Op.RANGE], SUCCESS[True])
-        self._apart = 0  # individually timed requests in this slice
-        self._apart_s = 0.0
+        self._timed = 0  # individually timed requests in this slice
+        self._timed_s = 0.0
 
     def snapshot(self) -> MetricValues:
         """The series."""
@@ -89,12 +89,12 @@ class ApplyTimer:
             began_s = now()
             reply = handler(body)
             took_s = now() - began_s
-            self._apart += 1
-            self._apart_s += took_s
+            self._timed += 1
+            self._timed_s += took_s
             if histogram is not None:
                 histogram.observe(took_s)
             if took_s > self._limit_s:
-                self._figures.slow_applies += 1
+                self._metrics.slow_applies += 1
                 self._line(took_s, lambda: {"request": _logged(op, body), "response": f"size:{len(reply)}"})
             return reply
 
@@ -105,12 +105,12 @@ class ApplyTimer:
 
         The requests not timed individually are puts, or failed before execution.
         """
-        count = requests - self._apart
-        left_s = took_s - self._apart_s
-        self._apart = 0
-        self._apart_s = 0.0
+        count = requests - self._timed
+        left_s = took_s - self._timed_s
+        self._timed = 0
+        self._timed_s = 0.0
         if left_s > self._limit_s:
-            self._figures.slow_applies += 1
+            self._metrics.slow_applies += 1
             self._line(left_s, lambda: {"request": f"put: {count} together", "response": ""})
         if not count:
             return
@@ -145,7 +145,7 @@ class ApplyTimer:
             self._range_request_s.observe(took_s, read)
         if took_s <= self._limit_s:
             return False
-        self._figures.slow_applies += read
+        self._metrics.slow_applies += read
         return True
 
     def read_alone(self, came_s: float, began_s: float, read: CompletedRead) -> None:
@@ -153,10 +153,10 @@ class ApplyTimer:
         now = self._now()
         self._observe_read(read.op, not read.error, now - came_s, now - began_s, 1)
         if now - came_s > self._limit_s:
-            self._figures.slow_applies += 1
-            self.tell_slow(came_s, (read,))
+            self._metrics.slow_applies += 1
+            self.log_slow(came_s, (read,))
 
-    def tell_slow(self, came_s: float, reads: Iterable[CompletedRead]) -> None:
+    def log_slow(self, came_s: float, reads: Iterable[CompletedRead]) -> None:
         """Logs slow reads."""
         took_s = self._now() - came_s
         for read in reads:

@@ -19,7 +19,7 @@ _ATTRIBUTE: Final = struct.Struct("=HH")
 _NUMBER: Final = struct.Struct("=I")
 
 
-def ask_kernel(what: int) -> bytes:
+def netlink_dump(what: int) -> bytes:
     """Dumps all IPv4 routes or addresses over netlink. Raises OSError."""
     parts = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE) as sock:
@@ -34,7 +34,7 @@ def ask_kernel(what: int) -> bytes:
                 return b"".join(parts)
 
 
-def default_host(ask: Callable[[int], bytes] = ask_kernel) -> str:
+def default_host(ask: Callable[[int], bytes] = netlink_dump) -> str:
     """The source address of the default route. Sends no packets. Raises OSError if there is none."""
     routes: list[tuple[int, dict[int, bytes]]] = []
     for _, body in _messages(ask(ROUTES)):

@@ -10,7 +10,7 @@ from kvorum.telemetry.log_rotation import DAY_S, MEGABYTE, Rotation
 
 _NUMBERS: Final = ("maxsize", "maxage", "maxbackups")
 _SWITCHES: Final = ("localtime", "compress")
-_OF_NO_USE: Final = ("filename",)
+_IGNORED: Final = ("filename",)
 """An option of etcd's rotation library; --log-outputs sets the file name."""
 
 
@@ -32,7 +32,7 @@ def read_rotation(text: str, outputs: tuple[str, ...]) -> Rotation:
 
 def unknown_settings(text: str) -> list[str]:
     """The unknown keys in a text that `read_rotation` has accepted."""
-    return [name for name in _settings(text) if name not in (*_NUMBERS, *_SWITCHES, *_OF_NO_USE)]
+    return [name for name in _settings(text) if name not in (*_NUMBERS, *_SWITCHES, *_IGNORED)]
 
 
 def _settings(text: str) -> dict[str, object]:

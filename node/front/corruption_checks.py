@@ -45,7 +45,7 @@ class CorruptionChecker:
     def __init__(self, member: Member, hashes: StoreHashes, accuse: Callable[[int], None], logger: Logger) -> None:
         self._member = member
         self._hashes = hashes
-        self._accuse = accuse
+        self._raise_corrupt = accuse
         self._logger = logger
         self._compares_now = False
         self._left: list[StoreHash] | None = None  # compaction hashes still to compare; None between checks
@@ -141,7 +141,7 @@ class CorruptionChecker:
         for level, msg, fields in verdict.lines:
             self._logger.log(level, msg, **fields)
         for member_id in verdict.accused:
-            self._accuse(member_id)
+            self._raise_corrupt(member_id)
 
 
 class MemberHashes:

@@ -43,7 +43,7 @@ def timed(handler: GuardedHandler, now: Callable[[], float], tell: Callable[[Sin
     return handle
 
 
-def told_when_slow(
+def with_slow_log(
     slow_calls: SlowCallLog, now: Callable[[], float], handlers: Mapping[str, GuardedHandler]
 ) -> dict[str, GuardedHandler]:
     """Adds slow call logging to multi-step handlers, whose total duration `PendingCalls` cannot see."""

@@ -23,7 +23,7 @@ from kvorum.node.front.console.service import ConsoleService
 from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
-from kvorum.node.front.grpc_latency import GrpcLatency, told_when_slow
+from kvorum.node.front.grpc_latency import GrpcLatency, with_slow_log
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
@@ -133,7 +133,7 @@ class FrontProcess:
             **cluster.unary(member, max_learners=config.max_learners, unix_s=time.time),
             **maintenance.unary(member, self.states),
             **auth.unary(member, passwords),
-            **told_when_slow(
+            **with_slow_log(
                 self.calls.slow_calls,
                 time.monotonic,
                 {methods.AUTHENTICATE: guarded(member, logins.authenticate), **locks.unary()},

@@ -83,7 +83,7 @@ _GAP: Final = struct.Struct("<Q")
 
 _HAS_PREV: Final = 1
 _REFUSED: Final = 2
-_WITH_USERS: Final = 4
+_AUTH_ENABLED: Final = 4
 _FAILED: Final = 8
 
 
@@ -106,7 +106,7 @@ def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> by
 
 def encode_marker(ask: int, revision: int, compacted: int, with_users: bool = False) -> bytes:
     """A MARKER item."""
-    flags = _WITH_USERS if with_users else 0
+    flags = _AUTH_ENABLED if with_users else 0
     return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(ask, compacted)
 
 
@@ -173,7 +173,7 @@ def decode(data: bytes, at: int = 0) -> Iterator[Revision | Marker | History | G
             yield Revision(revision, flags == 1, _decode_changes(data, at, end), size)
         elif kind == Item.MARKER:
             ask, compacted = _MARKER.unpack_from(data, at)
-            yield Marker(ask, revision, compacted, flags == _WITH_USERS)
+            yield Marker(ask, revision, compacted, flags == _AUTH_ENABLED)
         elif kind == Item.HISTORY:
             ask, start, compacted = _HISTORY.unpack_from(data, at)
             at += _HISTORY.size

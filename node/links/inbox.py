@@ -19,7 +19,7 @@ DATAGRAM_BYTES: Final = 120 << 10
 """Larger frames use the queue: for such batches a wake-up is negligible. Each receive allocates this much, so it stays
 below glibc's 128 KiB mmap threshold."""
 
-MOST_FRAMES: Final = 256
+MAX_FRAMES: Final = 256
 """Frames per read, to keep loop iterations short."""
 
 AWAITED: Final = frozenset({Kind.AHEAD, Kind.ANSWERS})
@@ -91,7 +91,7 @@ class Inbox:
                 break  # already consumed together with the queue
             frame = unpack(datagram)
             self._take(frame, frames)
-            has_more = frame.kind not in AWAITED and len(frames) < MOST_FRAMES and datagrams.has_more()
+            has_more = frame.kind not in AWAITED and len(frames) < MAX_FRAMES and datagrams.has_more()
         if queued:
             self.left = self._read_queue(frames)
         return frames
@@ -99,7 +99,7 @@ class Inbox:
     def _read_queue(self, frames: list[Frame]) -> bool:
         receive = self._queue.recv
         try:
-            for _ in range(MOST_FRAMES):
+            for _ in range(MAX_FRAMES):
                 self._take(unpack(receive(zmq.NOBLOCK)), frames)
         except zmq.Again:
             return False

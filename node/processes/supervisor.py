@@ -265,10 +265,10 @@ class Supervisor:
             generation.check(self._awake_s(), lambda name: activities[name].is_busy())
             if generation.state is GenerationState.READY and not was_ready:
                 was_ready = True
-                self._say_ready(number)
+                self._report_ready(number)
         return was_ready
 
-    def _say_ready(self, number: int) -> None:
+    def _report_ready(self, number: int) -> None:
         self._log.info("all member processes are ready", generation=number)
         for listener in self._client_listeners:
             if listener.serves is ListenerKind.METRICS:
@@ -358,7 +358,7 @@ class Supervisor:
             stage = [child for child in self._children if child.role is role]
             for child in stage:
                 if child.alive:
-                    _tell_stop(child.line)
+                    _request_stop(child.line)
             while any(child.alive for child in stage) and (left_s := until_s - time.monotonic()) > 0:
                 self._turn(generation, left_s)
         left = [child.name for child in self._children if child.alive]
@@ -418,7 +418,7 @@ def _release(listeners: Sequence[Listener]) -> None:
     os.close(null)
 
 
-def _tell_stop(line: socket.socket) -> None:
+def _request_stop(line: socket.socket) -> None:
     try:
         line.send(encode(ControlMessage.STOP))
     except OSError:

@@ -48,11 +48,11 @@ class Delivery:
         self.executed = executed
         self._waited_since = self._now()
 
-    def be_patient(self) -> None:
+    def reset_stall_timer(self) -> None:
         """Restarts the stall timer."""
         self._waited_since = self._now()
 
-    def stands_still(self, patience_s: float) -> bool:
+    def is_stalled(self, patience_s: float) -> bool:
         """Whether apply has had pending entries for at least this long without progress."""
         waited_s = self._now() - self._waited_since
         return self.executed < self.handed and waited_s >= max(patience_s, MIN_TIMEOUT_S)

@@ -150,7 +150,7 @@ class Driver:
             self._members,
             now,
             logger,
-            ask=lambda member: self._forwards.ask_how_far(member),
+            ask=lambda member: self._forwards.query_applied(member),
         )
         self._forwards = Forwarder(
             member_id,
@@ -164,7 +164,7 @@ class Driver:
             on_executed=self._on_executed,
         )
         self._gate = CapabilityGate(
-            member_id, transport.connected_since, self._forwards.ask_how_far, self._forwards.reject, now, logger
+            member_id, transport.connected_since, self._forwards.query_applied, self._forwards.reject, now, logger
         )
         self._batching = Batching(now, self._leadership.is_quorum_near, is_cpu_short, call_later, self._work_soon)
         self._proposer = Proposer(
@@ -434,7 +434,7 @@ class Driver:
                     self._leadership.ask(node)
                 self._members.propose_next(node)
             if self._leadership.announce(node, self._delivery.handed):
-                self._delivery.be_patient()
+                self._delivery.reset_stall_timer()
                 self._proposer.forget(Process.APPLY)
                 self._send_replies(self._members.on_leader(node))
             self._retention.ask_apply()
@@ -516,15 +516,15 @@ class Driver:
             if entry[2] != EntryType.NORMAL:
                 self._members.execute(node, entry)
                 self._writer.waits_inline = node.is_singleton()
-        if self._members.unkept:
+        if self._members.unsynced:
             self._keep_changes()
         self._delivery.hand_out(entries)
 
     def _keep_changes(self) -> None:
         """Persists the commit index of applied membership changes, so that it survives a crash."""
-        index = self._members.unkept
+        index = self._members.unsynced
         if index and self._writer.keep_commit(index):
-            self._members.on_kept()
+            self._members.on_synced()
 
     def _advance(self, node: RawNode) -> None:
         """Shortens the first election timeout of a leaderless member, once another voter is connected."""

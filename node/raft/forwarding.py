@@ -81,7 +81,7 @@ class Forwarder:
         else:
             self._transport.forward(node.lead, READS + payload)
 
-    def ask_how_far(self, member: int) -> None:
+    def query_applied(self, member: int) -> None:
         """Queries a peer's applied index."""
         self._transport.forward(member, HOW_FAR)
 

@@ -13,7 +13,7 @@ from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import REPLY, Op, pack_read
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 
-ASKS_MAX: Final = 8
+REQUESTS_MAX: Final = 8
 """Limit on concurrent hashes, each of which reads the whole store. Further ones get `too many requests`."""
 
 Done = Callable[[PeerHash | Status], None]
@@ -30,7 +30,7 @@ class HashRequests:
 
     def ask(self, revision: int, done: Done) -> None:
         """Calls `done` once with the hash at `revision` (0: current) or an error."""
-        if len(self._asks) >= ASKS_MAX:
+        if len(self._asks) >= REQUESTS_MAX:
             done(errors.REQUEST_TOO_MANY_REQUESTS)
             return
         self._last += 1

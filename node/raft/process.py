@@ -149,7 +149,7 @@ class RaftProcess:
             log=child.config.log,
             logger=logger,
         )
-        self._hash_asks = HashRequests(links)
+        self._hash_requests = HashRequests(links)
         self._transport = PeerTransport(
             identity=identity,
             listeners=child.listeners,
@@ -158,7 +158,7 @@ class RaftProcess:
             cluster_version=lambda: self.driver.membership.cluster_version,
             logger=logger,
             store_format=lambda: self.driver.membership.store_format,
-            ask_hash=self._hash_asks.ask,
+            ask_hash=self._hash_requests.ask,
             routes=self._receiver.routes,
             send_snapshot=self._sending.send,
             figures=(self._receiver.figures, self._sending.figures),
@@ -202,10 +202,10 @@ class RaftProcess:
     def on_data(self, queued: bool) -> bool:
         """See Shell."""
         driver, links = self.driver, self.links
-        frames = self._hash_asks.take(links.receive(queued=queued))
+        frames = self._hash_requests.take(links.receive(queued=queued))
         if frames:
             driver.on_data(frames)
-            if driver.awaits_answers and (frames := self._hash_asks.take(links.receive(queued=False))):
+            if driver.awaits_answers and (frames := self._hash_requests.take(links.receive(queued=False))):
                 driver.on_data(frames)
         return links.data_left
 
@@ -232,7 +232,7 @@ class RaftProcess:
         transfers = self.driver.handing_over
         give_up_at = self._loop.time() + self._child.config.election_timeout_s
         while self.driver.handing_over and self._loop.time() < give_up_at:
-            await asyncio.sleep(HAND_OVER_LOOK_S)
+            await asyncio.sleep(TRANSFER_POLL_S)
         if transfers:  # followers may still have proposals in flight to this member, which forwards them
             await asyncio.sleep(self._interval_s)
         self._timer.cancel()
@@ -243,7 +243,7 @@ class RaftProcess:
         self._log.close()
 
 
-HAND_OVER_LOOK_S: Final = 0.005
+TRANSFER_POLL_S: Final = 0.005
 
 
 def main(child: ChildContext) -> None:

@@ -22,7 +22,7 @@ MAX_BACKLOG_BYTES: Final = 64 << 20
 """Limit on committed entries that apply has no credit for. Above it proposals are rejected, because their clients would
 time out and a restart would have to replay them all. Urgent proposals have twice the limit."""
 
-ENTRY_ROOM_BYTES: Final = 128
+ENTRY_OVERHEAD_BYTES: Final = 128
 """The WAL overhead of an entry, including a possible hard state record."""
 
 AHEAD_BYTES: Final = 4096
@@ -118,7 +118,7 @@ class Proposer:
             node.leads
             # In a cluster, propose once despite a full disk: if the followers commit it, one of them should lead.
             and (self._writer.stalled or node.is_singleton())
-            and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_ROOM_BYTES * len(data))
+            and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_OVERHEAD_BYTES * len(data))
         ):
             self._refuse(fresh, errors.NO_SPACE)
             return False

@@ -81,9 +81,9 @@ class Reconfiguration:
         self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
         self._transfers = Transfers()
         self._removed_at: float | None = None
-        self.unkept = 0
+        self.unsynced = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
-        self._told_removed: Collection[int] = ()  # last passed to the transport
+        self._reported_removed: Collection[int] = ()  # last passed to the transport
         self._promoted = 0
         self._not_promoted: dict[str, int] = {}  # by error message
 
@@ -92,7 +92,7 @@ class Reconfiguration:
         self.membership = Membership.restore(state)
         conf_state = self.membership.conf_state()
         self._states.append((index, conf_state))
-        self.on_kept()
+        self.on_synced()
         return conf_state
 
     def state_at(self, index: int) -> ConfState:
@@ -116,7 +116,7 @@ class Reconfiguration:
     def execute(self, node: RawNode, entry: Entry) -> None:
         """Applies a committed membership entry to the core, the transport and the member list.
 
-        Removed members are notified by `on_kept`.
+        Removed members are notified by `on_synced`.
         """
         _, index, type_, data = entry
         membership = self.membership
@@ -137,35 +137,35 @@ class Reconfiguration:
                 membership.execute(ask.op, change)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
-        self.unkept = index
-        self._tell_transport()
+        self.unsynced = index
+        self._update_transport()
         if membership.is_removed(self._id) and self._removed_at is None:
             self._removed_at = self._now() + REMOVED_STAYS_S
             to = self.successor(node) if node.leads else None
             if to is not None:
                 node.transfer_leader(to)
 
-    def on_kept(self) -> None:
+    def on_synced(self) -> None:
         """The applied changes are durably committed, so removed members may be notified.
 
         A notified member exits and its vote is lost. If one of two voters is removed, the other needs that vote until
         it knows of the removal, so only that voter notifies, and its learners do not.
         """
-        self.unkept = 0
+        self.unsynced = 0
         if not (self._sole_voter_left and self.is_learner):
-            self._told_removed = self.membership.state().removed
-        self._tell_transport()
+            self._reported_removed = self.membership.state().removed
+        self._update_transport()
 
     @property
     def _sole_voter_left(self) -> bool:
         return len(list(self.membership.voters())) == 1
 
-    def _tell_transport(self) -> None:
+    def _update_transport(self) -> None:
         # A joining member replays the log from the start, where the sending members may not appear yet.
         membership = self.membership
         others = {member: urls for member, urls in self._remotes.items() if not membership.is_removed(member)}
         others |= {member.ID: tuple(member.peerURLs) for member in membership.members() if member.ID != self._id}
-        self._transport.set_members(others, self._told_removed)
+        self._transport.set_members(others, self._reported_removed)
 
     @property
     def is_over(self) -> bool:

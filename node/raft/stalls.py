@@ -42,7 +42,7 @@ class StallDetector:
         self._now = now
         self._logger = logger
         self._ask = ask
-        self._stands_at = 0  # the applied index when the peers were queried
+        self._stalled_at = 0  # the applied index when the peers were queried
         self._ahead: dict[int, float] = {}  # since when each peer is known to be ahead
         self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
 
@@ -55,19 +55,19 @@ class StallDetector:
         elif self._sync_hangs(node):
             why = "WAL sync is stalled"
             to = self._members.successor(node)
-        elif delivery.stands_still(self._patience_s):
+        elif delivery.is_stalled(self._patience_s):
             why = "apply makes no progress"
             to = self._members.successor(node, self._overtaken_by(node))
         else:
             return
         if to is not None and node.lead_transferee == NOBODY:
-            delivery.be_patient()
+            delivery.reset_stall_timer()
             self._logger.warn(f"{why}; transferring leadership", to=f"{to:x}", applied=delivery.executed)
             node.transfer_leader(to)
 
     def on_executed(self, member: int, index: int) -> None:
         """A peer has applied at least `index`."""
-        if index > self._stands_at:
+        if index > self._stalled_at:
             self._ahead.setdefault(member, self._now())
 
     def _sync_hangs(self, node: RawNode) -> bool:
@@ -80,8 +80,8 @@ class StallDetector:
 
     def _overtaken_by(self, node: RawNode) -> set[int]:
         executed = self._delivery.executed
-        if executed != self._stands_at:
-            self._stands_at = executed
+        if executed != self._stalled_at:
+            self._stalled_at = executed
             self._ahead.clear()
         for member, progress in node.progress.items():
             if member != node.id and not progress.is_learner:

@@ -69,7 +69,7 @@ class LogWriter:
         self._snapshot: Snapshot | None = None
         self._unsynced = False
         self._unsynced_bytes = 0
-        self._kept_commit = log.hard_state.commit  # the durable commit index
+        self._synced_commit = log.hard_state.commit  # the durable commit index
         self._retry_at = 0.0
         self._segments = 0
         self.waits_inline = False
@@ -150,7 +150,7 @@ class LogWriter:
         if self._unnoted_s is not None:
             self._synced(self._unnoted_s)
             self._unnoted_s = None
-            self._look_at_segments()
+            self._check_segments()
 
     def write_snapshot(self, index: int, term: int, state: ConfState) -> None:
         """Durably records that the store is flushed up to this entry, with the configuration `state`.
@@ -174,7 +174,7 @@ class LogWriter:
 
         Returns False on a full disk; the caller retries.
         """
-        if index <= self._kept_commit:
+        if index <= self._synced_commit:
             return True
         log = self._log
         term, vote, commit = log.hard_state
@@ -187,7 +187,7 @@ class LogWriter:
         began = time.perf_counter()
         log.sync()
         self.fsync_s.observe(time.perf_counter() - began)
-        self._kept_commit = index
+        self._synced_commit = index
         return True
 
     def tick(self, now: float, commit: int) -> None:
@@ -233,7 +233,7 @@ class LogWriter:
         except LogFull as error:
             self._logger.error("no disk space for the WAL, trying again", error=str(error))
             return False
-        self._look_at_segments()
+        self._check_segments()
         if not self._unsynced and not self.syncing:
             if work.responses:
                 self._deliver(work.responses)
@@ -243,7 +243,7 @@ class LogWriter:
             self._begin_sync()
         return True
 
-    def _look_at_segments(self) -> None:
+    def _check_segments(self) -> None:
         if self._log.segment_count != self._segments:
             self._segments = self._log.segment_count
             self._disk.run(self._log.prepare_segment)

@@ -15,7 +15,7 @@ from kvorum.urls import Url, quote
 
 ROOT: Final = "/_etcd/registry"
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """Polling interval for registrations."""
 
 
@@ -62,7 +62,7 @@ async def join(
         if len(first) != known:
             known = len(first)
             log.info("waiting for peers from discovery service", cluster_size=size, found_peers=known)
-        await pause(LOOK_S)
+        await pause(POLL_S)
 
 
 def _size(value: str | None) -> int:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvorum.node.config import PeerTls
-from kvorum.node.corruption import PeerHash, pack_question, read_answer
+from kvorum.node.corruption import PeerHash, pack_hash_request, read_answer
 from kvorum.node.start.remote_cluster import (
     CLUSTER_ID_HEADER,
     MAKE_HEADER,
@@ -50,7 +50,7 @@ def ask_hash(url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: 
     connection = _Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
     with _limited(connection, timeout_s):
         headers = {"Content-Type": "application/json", CLUSTER_ID_HEADER: f"{cluster_id:x}"}
-        response, body = connection.ask("/members/hashkv", pack_question(revision), headers)
+        response, body = connection.ask("/members/hashkv", pack_hash_request(revision), headers)
         return read_answer(response.status, body)
 
 

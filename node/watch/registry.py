@@ -77,9 +77,9 @@ class Registry:
         self._wanting_prev = 0
         self._last_wanted_events_s = self._last_wanted_prev_s = 0.0
         self._next_ask = 1
-        self._marker_ask = 0
+        self._marker_request = 0
         """The marker request in flight, or 0."""
-        self._history_ask = 0
+        self._history_request = 0
         self._unasked: list[tuple[FrontWatches, Watcher | None]] = []
         self._asked: list[tuple[FrontWatches, Watcher | None]] = []
         self._work: Steps | None = None  # the delivery of a large revision
@@ -246,8 +246,8 @@ class Registry:
         self._wake(revision)
 
     def _on_marker(self, marker: Marker) -> None:
-        assert marker.ask == self._marker_ask
-        self._marker_ask = 0
+        assert marker.ask == self._marker_request
+        self._marker_request = 0
         self.compacted = marker.compacted
         if marker.revision != self.revision:
             assert marker.revision > self.revision and not self._groups.watchers, "events were lost before a marker"
@@ -273,8 +273,8 @@ class Registry:
         self._forget(watcher)
 
     def _on_history(self, history: History) -> None:
-        assert history.ask == self._history_ask
-        self._history_ask = 0
+        assert history.ask == self._history_request
+        self._history_request = 0
         self.compacted = max(self.compacted, history.compacted)
         lane = self._history_lane
         if history.refused:
@@ -290,7 +290,7 @@ class Registry:
             self._place_queued()
 
     def _place_queued(self) -> None:
-        if not self._history_ask:
+        if not self._history_request:
             queued, self._queued = self._queued, {}
             for watcher in queued:
                 self._place(watcher)
@@ -335,7 +335,7 @@ class Registry:
             watcher.front.outbox.push(encode_live(watcher.handle, group.number, position))
         elif position >= self._ring.first_for(watcher.wants_prev):
             self._ring_lane.add(watcher)
-        elif self._history_ask:
+        elif self._history_request:
             watcher.place = Phase.QUEUED
             self._queued[watcher] = None
         else:
@@ -350,7 +350,7 @@ class Registry:
             can_continue = self._step(self._work, now_s)
         if self._work is None:
             self._serve_lanes(now_s)
-        self._ask_marker(now_s)
+        self._request_marker(now_s)
         for front in self._fronts.values():
             front.outbox.flush()
         return bool(self._ring_lane) if self._work is None else can_continue
@@ -375,8 +375,8 @@ class Registry:
                     self._place(watcher)
         if self._ring_lane:
             self._ring_step()
-        if self._history_lane and not self._history_ask and self._work is None:
-            self._ask_history()
+        if self._history_lane and not self._history_request and self._work is None:
+            self._request_history()
 
     def _ring_step(self) -> None:
         """Serves one slice of the ring; watchers that reach its end become live."""
@@ -391,7 +391,7 @@ class Registry:
         revisions = ring.slice(start, MAX_REVISIONS, SLICE_BYTES)
         self._catch_up(lane, start, revisions[-1][0], revisions)
 
-    def _ask_history(self) -> None:
+    def _request_history(self) -> None:
         lane = self._history_lane
         large = self._large
         if (
@@ -401,12 +401,12 @@ class Registry:
         ):
             self._work = self._catch_up_large(lane, large)
             return
-        self._history_ask = self._next_ask
+        self._history_request = self._next_ask
         self._next_ask += 1
         self._ask(
             encode_ask(
                 HistoryRequest(
-                    ask=self._history_ask,
+                    ask=self._history_request,
                     start=lane.next_position(),
                     max_bytes=SLICE_BYTES,
                     max_rows=MAX_REVISIONS,
@@ -416,14 +416,14 @@ class Registry:
             )
         )
 
-    def _ask_marker(self, now_s: float) -> None:
+    def _request_marker(self, now_s: float) -> None:
         """Requests a marker, to complete the fronts' requests or to unsubscribe from events that are no longer
         needed."""
         if self.watchers:
             self._last_wanted_events_s = now_s
         if self._wanting_prev:
             self._last_wanted_prev_s = now_s
-        if self._marker_ask:
+        if self._marker_request:
             return
         want_events = self.watchers > 0 or (self._wants_events and now_s < self._last_wanted_events_s + LINGER_S)
         want_prev = self._wanting_prev > 0 or (self._wants_prev and now_s < self._last_wanted_prev_s + LINGER_S)
@@ -432,6 +432,6 @@ class Registry:
             return
         self._wants_events, self._wants_prev = want_events, want_prev
         self._asked, self._unasked = self._unasked, []
-        self._marker_ask = self._next_ask
+        self._marker_request = self._next_ask
         self._next_ask += 1
-        self._ask(encode_ask(MarkerRequest(self._marker_ask, want_events, want_prev)))
+        self._ask(encode_ask(MarkerRequest(self._marker_request, want_events, want_prev)))

@@ -18,10 +18,10 @@ from kvorum.node.corruption import (
     compare_compaction,
     compare_now,
     pack_answer,
-    pack_question,
+    pack_hash_request,
     pack_refusal,
     read_answer,
-    read_question,
+    read_hash_request,
 )
 from kvorum.telemetry.log import Level
 
@@ -53,7 +53,7 @@ def test_findings(told: PeerHash | str, finding: Finding) -> None:
 
 
 def test_the_page_is_the_reference_s() -> None:
-    assert pack_question(10) == b'{"revision":10}'
+    assert pack_hash_request(10) == b'{"revision":10}'
     body = b'{"header":{"revision":12},"hash":7,"compact_revision":3,"hash_revision":10}'
     assert pack_answer(PeerHash(OWN, 12)) == body
     assert read_answer(200, body) == PeerHash(OWN, 12)
@@ -74,14 +74,14 @@ NO_REVISIONS = ('"1"', "1.0", "9223372036854775808", "true")
 @pytest.mark.parametrize("body", ["", "[]", "1", "null", *[f'{{"revision":{text}}}' for text in NO_REVISIONS]])
 def test_what_is_no_question(body: str) -> None:
     with pytest.raises(ValueError):
-        read_question(body.encode())
+        read_hash_request(body.encode())
 
 
 @given(JSON)
 def test_whatever_comes_is_read_or_refused(document: Any) -> None:
     body = orjson.dumps(document)
     with contextlib.suppress(ValueError):
-        assert isinstance(read_question(body), int)
+        assert isinstance(read_hash_request(body), int)
     with contextlib.suppress(ValueError):
         assert isinstance(read_answer(200, body), PeerHash)
 

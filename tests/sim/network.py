@@ -148,7 +148,7 @@ class Endpoint:
         self._snapshots = snapshots
         self._known: frozenset[int] = frozenset()
         self.removed: frozenset[int] = frozenset()
-        self._guests: set[int] = set()  # they have connected, and said where they are
+        self._unknown_peers: set[int] = set()  # they have connected, and said where they are
         self._last_s: dict[tuple[int, str], float] = {}
 
     # Transport
@@ -157,7 +157,7 @@ class Endpoint:
         """See Transport."""
         self._known = frozenset(urls)
         self.removed = frozenset(removed)
-        self._guests -= self._known | self.removed
+        self._unknown_peers -= self._known | self.removed
         self._network.expel()
 
     def send(self, messages: Sequence[Message]) -> None:
@@ -240,7 +240,7 @@ class Endpoint:
 
     def _can_reach(self, member: int) -> bool:
         """Whether its URLs are known here."""
-        return member in self._known or member in self._remotes or member in self._guests
+        return member in self._known or member in self._remotes or member in self._unknown_peers
 
     def _tell(self, say: Callable[[TransportHandlers], None]) -> None:
         handlers = self.handlers
@@ -251,7 +251,7 @@ class Endpoint:
         """A removed member is told so, and nothing of it is taken."""
         if sender not in self.removed:
             if sender not in self._known:
-                self._guests.add(sender)
+                self._unknown_peers.add(sender)
             return False
         self._network.expel()
         return True

@@ -17,7 +17,7 @@ from tests.sim.clients import END, KEYS, PREFIX, Client, Servers, delay_s, some_
 from tests.sim.front import SimulatedFront, SimulatedStream
 from tests.sim.member import Generation
 
-LOOK_S = 0.3
+POLL_S = 0.3
 EVERY_WATCH = -1
 """The id in an answer that speaks of all watches of a stream."""
 
@@ -127,7 +127,7 @@ class _WatchStream:
         self._created: set[int] = set()
         self._canceling: set[int] = set()
         front.worker.post(self._open)
-        client.scheduler.after(LOOK_S, self._look)
+        client.scheduler.after(POLL_S, self._look)
 
     def _open(self) -> None:
         if self._client.stream is self:
@@ -165,7 +165,7 @@ class _WatchStream:
             known = sorted(self._created - self._canceling)
             if known:
                 self._cancel(random.choice(known))
-        client.scheduler.after(LOOK_S, self._look)
+        client.scheduler.after(POLL_S, self._look)
 
     def _cancel(self, watch_id: int) -> None:
         self._canceling.add(watch_id)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from tests.sim.clock import MemberClock, Scheduler, SimulatedTimer
 
-LOOK_S = 0.00002
+POLL_S = 0.00002
 """What passes between two looks at the clock within a turn."""
 
 
@@ -55,7 +55,7 @@ class Worker:
     def now(self) -> float:
         """The member's monotonic clock, which goes on while a turn is made."""
         if self._running:
-            self._scheduler.elapsed_s += LOOK_S
+            self._scheduler.elapsed_s += POLL_S
         return self._clock()
 
     def wake(self) -> None:

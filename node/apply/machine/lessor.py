@@ -86,7 +86,7 @@ class Lessor:
     """All leases of a member.
 
     `now` is monotonic seconds, read after executing entries; any method may advance it. A TTL starts at the first `now`
-    after the grant. Expiry uses *lease time* (`_kept`), a clock that stops while leadership is unconfirmed.
+    after the grant. Expiry uses *lease time*, a clock that stops while leadership is unconfirmed.
     `checkpoints` enables lease checkpoints on the leader.
     """
 
@@ -256,7 +256,7 @@ class Lessor:
         self._extend_s = extend_s
         self._now = now
         self._lapsed_s = 0.0
-        self._restart(self._kept())
+        self._restart(self._lease_time())
 
     def renew_leadership(self, now: float, valid_until: float) -> None:
         """Extends leadership to `valid_until`, as confirmed by a quorum in the term of the promotion.
@@ -299,9 +299,9 @@ class Lessor:
         if gap <= 0:
             return
         if gap > GAP_S and self._primary:
-            before = self._kept()
+            before = self._lease_time()
             self._now = now
-            self._lapsed_s += self._kept() - before
+            self._lapsed_s += self._lease_time() - before
         else:
             self._now = now
         if self._fresh:
@@ -363,7 +363,7 @@ class Lessor:
             return []
         in_flight = self._in_flight
         result = [lease_id for lease_id, asked_at in in_flight.items() if now - asked_at >= RETRY_S]
-        kept = self._kept()
+        kept = self._lease_time()
         self._collect(kept)
         due = self._due
         keys = sum(len(self.keys_of(lease_id)) for lease_id in in_flight)
@@ -392,7 +392,7 @@ class Lessor:
         result = [(lease_id, 0) for lease_id in due[:CHECKPOINTS]]
         for lease_id, _ in result:
             self.outdated[lease_id] = self._now
-        kept = self._kept()
+        kept = self._lease_time()
         planned = self._planned
         while planned and len(result) < CHECKPOINTS:
             lease, at = next(iter(planned.items()))
@@ -407,19 +407,19 @@ class Lessor:
     def _plan(self, lease: _Lease) -> None:
         """Schedules a checkpoint if the lease will outlive the checkpoint interval."""
         if self._checkpoints and lease not in self._planned and self._left_s(lease) > CHECKPOINT_S:
-            self._planned[lease] = self._kept() + CHECKPOINT_S
+            self._planned[lease] = self._lease_time() + CHECKPOINT_S
 
     # The expiry queue.
 
-    def _kept(self) -> float:
+    def _lease_time(self) -> float:
         return min(self._now, self._valid_until) - self._lapsed_s
 
     def _left_s(self, lease: _Lease) -> float:
-        return lease.due_s - self._kept() if lease.due_s != inf else lease.ttl_s
+        return lease.due_s - self._lease_time() if lease.due_s != inf else lease.ttl_s
 
     def _begin_fresh(self) -> None:
         """Starts the TTLs of newly granted leases; log entries carry no timestamps."""
-        kept = self._kept()
+        kept = self._lease_time()
         for lease in self._fresh:
             if lease.due_s == inf:  # neither revoked nor renewed since
                 self._schedule(lease, kept + lease.ttl_s)

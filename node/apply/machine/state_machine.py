@@ -326,15 +326,15 @@ class StateMachine:
         """The wrapper that checks each request before execution, or None if no check is needed."""
         if self.alarms.any_active:
             return self._execute_under_alarm
-        return self._execute_by_right if self.users.enabled else None
+        return self._execute_authorized if self.users.enabled else None
 
     def _execute_under_alarm(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
         """Alarms are checked before permissions (P1)."""
         if op in CORRUPT_REFUSES:
             self._refuse_under_alarm(op, body)
-        return self._execute_by_right(asks, op, body, handler) if self.users.enabled else handler(body)
+        return self._execute_authorized(asks, op, body, handler) if self.users.enabled else handler(body)
 
-    def _execute_by_right(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_authorized(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
         """Executes the request if the caller has permission."""
         if op != PUT:
             self.guard.check(op, asks, body)

@@ -12,7 +12,7 @@ from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage, is_database_err
 from kvorum.node.apply.outbox import Outbox
 from kvorum.telemetry.log import Logger
 
-MOST_ROWS: Final = 100
+MAX_ROWS: Final = 100
 """Rows per slice: 1 to 2 ms at about 12 us each."""
 
 SLOW_S: Final = 0.004
@@ -41,12 +41,12 @@ class Compactor:
     ) -> None:
         self._compaction = compaction
         self._outbox = outbox
-        self._figures = figures
+        self._metrics = figures
         self._now = now
         self._logger = logger
         self._batch_limit = batch_limit
         self._sleep_interval_s = sleep_interval_s
-        self._most_rows = self._rows = min(batch_limit, MOST_ROWS)
+        self._max_rows = self._rows = min(batch_limit, MAX_ROWS)
         self._waiting: deque[tuple[int, int, int, bytes]] = deque()
         self._began_at: float | None = None  # start of the current compaction
         self._next_at = 0.0
@@ -93,11 +93,11 @@ class Compactor:
             return
         ended = self._now()
         took_s = ended - started
-        self._figures.compaction_slice_ms.observe(took_s * 1000)
+        self._metrics.compaction_slice_ms.observe(took_s * 1000)
         self._next_at = ended + self._sleep_interval_s * rows / self._batch_limit
-        self._rows = max(1, rows // 2) if took_s > SLOW_S else min(self._most_rows, rows * 2)
+        self._rows = max(1, rows // 2) if took_s > SLOW_S else min(self._max_rows, rows * 2)
         if compaction.finished_revision != finished_before:
-            self._figures.on_compacted(ended - self._began_at)
+            self._metrics.on_compacted(ended - self._began_at)
             self._began_at = None if compaction.idle else ended
             self._logger.info("finished scheduled compaction", compact_revision=compaction.finished_revision)
             while self._waiting and self._waiting[0][0] <= compaction.finished_revision:

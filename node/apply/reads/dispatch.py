@@ -48,7 +48,7 @@ TURN_S: Final = 0.004
 TURN_BYTES: Final = WHOLE_BYTES
 """The corresponding budget in reply bytes."""
 
-LOOK: Final = 15
+CLOCK_CHECK_MASK: Final = 15
 """Check the clock before every 16th range; checking each time would add 5 % to a get."""
 
 FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE})
@@ -235,12 +235,12 @@ class ReadDispatcher(SlicedReads):
         asks = b""
         users = self._machine.users
         with_users = users.enabled
-        known_asks = None
+        known_caller = None
         guard = self._machine.guard
         get = self._machine.store.get
         turn_bytes = self._turn_bytes
         while at < end and turn_bytes < TURN_BYTES:
-            if not ranges & LOOK and at != begun_at and now() >= until:
+            if not ranges & CLOCK_CHECK_MASK and at != begun_at and now() >= until:
                 break
             length, op, flags, user_bytes, sequence = unpack(data, at)
             at += READ.size
@@ -255,9 +255,9 @@ class ReadDispatcher(SlicedReads):
                         read = begin_range(body)
                     else:
                         key = lone_key(body)
-                        if key is not None and asks != known_asks:  # consecutive reads usually share a user
+                        if key is not None and asks != known_caller:  # consecutive reads usually share a user
                             for_get = users.rights(asks).for_get
-                            known_asks = asks
+                            known_caller = asks
                         if key is not None and for_get(key) & 1:
                             read = get(key)  # the hot path: decoded only once
                         else:
@@ -302,11 +302,11 @@ class ReadDispatcher(SlicedReads):
                 else:
                     replies.append(pack_reply(sequence, size_bytes, 0) + reply)
         self._turn_bytes = turn_bytes
-        self._figures.ranges += ranges
+        self._metrics.ranges += ranges
         txns += failed.get(Op.TXN_READ, 0)
         answered = ranges - later + txns
         if answered and self._times.read_together(came_s, began_s, answered, txns, failed):
-            self._times.tell_slow(came_s, islice(_answered(data, begun_at, replies), LINES_PER_S))
+            self._times.log_slow(came_s, islice(_answered(data, begun_at, replies), LINES_PER_S))
         self._outbox.add(front, replies)
         return at
 
@@ -316,7 +316,7 @@ class ReadDispatcher(SlicedReads):
         store = self._machine.store
         match op:
             case Op.TXN_READ:
-                self._figures.read_txns += 1
+                self._metrics.read_txns += 1
                 return self._txn(ask)
             case Op.LEASE_KEEP_ALIVE:
                 self.leases.keep_alive(front, sequence, body, asks, is_current=is_current)
@@ -327,9 +327,9 @@ class ReadDispatcher(SlicedReads):
             case Op.STREAM_CREDIT:
                 self._credit_stream(ask)
             case Op.HASH_KV:
-                self._later(ask, partial(store.begin_hash_kv, body), self._figures.hash_rev_s)
+                self._later(ask, partial(store.begin_hash_kv, body), self._metrics.hash_rev_s)
             case Op.HASH:
-                self._later(ask, store.begin_hash, self._figures.hash_s)
+                self._later(ask, store.begin_hash, self._metrics.hash_s)
             case Op.DEFRAGMENT:
                 self._defragment(front, sequence)
             case _:

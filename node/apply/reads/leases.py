@@ -56,7 +56,7 @@ class LeaseReads:
     ) -> None:
         self._machine = machine
         self._outbox = outbox
-        self._figures = figures
+        self._metrics = figures
         self._now = now
         self._leadership = leadership
         self._read_index = read_index
@@ -119,7 +119,7 @@ class LeaseReads:
             else:  # the front has timed out; retries must not accumulate here
                 self._outbox.fail(reader, sequence, *errors.TIMEOUT)
         elif ttl_s or is_current or self._leadership.granted:
-            self._figures.renewed_leases += ttl_s > 0
+            self._metrics.renewed_leases += ttl_s > 0
             reply = header + LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s).SerializeToString()
             self._outbox.reply(reader, sequence, reply)
         elif not self._read_index.add(

@@ -81,7 +81,7 @@ class SlicedReads:
     ) -> None:
         self._machine = machine
         self._outbox = outbox
-        self._figures = figures
+        self._metrics = figures
         self._now = now
         self._run_in_thread = run_in_thread
         self._times = times
@@ -90,7 +90,7 @@ class SlicedReads:
         self._tasks: deque[Task] = deque()
         self._queued: deque[Task] = deque()  # not started
         self._flows: dict[tuple[Reader, int], _Flow] = {}
-        self._defragment_asks: list[tuple[Reader, int]] = []
+        self._defragment_requests: list[tuple[Reader, int]] = []
         self._defragmenting = False
 
     @property
@@ -155,7 +155,7 @@ class SlicedReads:
                 self._queued.append(self._streamed(flow))
 
     def _defragment(self, front: Reader, sequence: int) -> None:
-        self._defragment_asks.append((front, sequence))
+        self._defragment_requests.append((front, sequence))
         if not self._defragmenting:
             self._defragmenting = True
             self._queued.append(self._defragmented())
@@ -270,9 +270,9 @@ class SlicedReads:
         """
         database = self._machine.store.database
         self._on_defragment(True)
-        while self._defragment_asks:
-            asks = self._defragment_asks
-            self._defragment_asks = []
+        while self._defragment_requests:
+            asks = self._defragment_requests
+            self._defragment_requests = []
             failures: list[str] = []
 
             def work(failures: list[str] = failures) -> None:
@@ -283,12 +283,12 @@ class SlicedReads:
                     failures.append(describe(error))
 
             started = self._now()
-            self._figures.defrag_inflight = 1
+            self._metrics.defrag_inflight = 1
             thread = self._run_in_thread("defragment", work)
             while thread.is_alive():
                 yield False
-            self._figures.defrag_inflight = 0
-            self._figures.defrag_s.observe(self._now() - started)
+            self._metrics.defrag_inflight = 0
+            self._metrics.defrag_s.observe(self._now() - started)
             for front, sequence in asks:
                 if failures:
                     self._outbox.fail(front, sequence, Code.UNKNOWN, failures[0])

@@ -39,7 +39,7 @@ class Flusher:
         most_requests: int = FLUSH_REQUESTS,
     ) -> None:
         self._database = database
-        self._most_requests = most_requests
+        self._max_requests = most_requests
         self._logger = logger
         self._run_in_thread = run_in_thread
         self._thread: Job | None = None
@@ -77,7 +77,7 @@ class Flusher:
             self._bytes += self._in_flight[1]
             self._not_before = now + RETRY_S
         self._in_flight = (0, 0)
-        due = self._requests >= min(self._most_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
+        due = self._requests >= min(self._max_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
         if due and has_room and now >= self._not_before:
             self._in_flight = (self._requests, self._bytes)
             self._requests = self._bytes = 0

@@ -33,7 +33,7 @@ VERIFY_ONLY: Final = Status(Code.UNKNOWN, "auth: token signing attempted with ve
 MAX_KNOWN: Final = 10_000
 """Size of the verified token cache; checking a signature takes 50 us."""
 
-LOOK_AGAIN_S: Final = 3600.0
+RECHECK_S: Final = 3600.0
 
 _NOT_LOOKED_AT: Final[Any] = {f"verify_{claim}": False for claim in ("iat", "aud", "iss", "sub", "jti")}
 
@@ -162,7 +162,7 @@ class JwtTokens:
             return
         if len(self._known) < MAX_KNOWN:
             self._known[text] = who
-            self._call_later(max(0.0, min(left_s, LOOK_AGAIN_S)), partial(self._forget, text))
+            self._call_later(max(0.0, min(left_s, RECHECK_S)), partial(self._forget, text))
         done(who)
 
     def _forget(self, text: str) -> None:

@@ -26,15 +26,15 @@ LEAST_READS: Final = 32
 """A batch of this size that covers half the clients is sent without waiting for the one in flight. Smaller batches
 would cost more than the overlap saves."""
 
-MOST_AWAITED: Final = 16
+MAX_AWAITED: Final = 16
 """Never wait for more requests than this: the per-batch cost is then small, and the other processes would idle."""
 
 WORTH_WAITING: Final = 3
 SHORT_S: Final = 0.0006
 """A client is late if it exceeds both this multiple of the last batch's duration and this minimum time."""
 
-FEWEST_SKIPPED: Final = 16
-MOST_SKIPPED: Final = 4096
+MIN_SKIPPED: Final = 16
+MAX_SKIPPED: Final = 4096
 """Backoff limit: after each futile wait, twice as many batches are sent without waiting."""
 
 PERSISTENCE: Final = 64
@@ -55,7 +55,7 @@ class Batcher:
         is_persistent: Callable[[], bool] = lambda: False,
     ) -> None:
         self._leave = leave
-        self._give_way = give_way
+        self._yield_cpu = give_way
         self._least = least
         self._call_soon = call_soon
         self._call_later = call_later
@@ -73,7 +73,7 @@ class Batcher:
         self._gather_until = 0.0
         self._waits_since = 0.0  # since when the batch has waited only for more requests
         self._skip = 0
-        self._skipped_next = FEWEST_SKIPPED
+        self._skipped_next = MIN_SKIPPED
         self._timer: Timer | None = None
 
     def set_least(self, least: int) -> None:
@@ -92,7 +92,7 @@ class Batcher:
             self._timer = self._call_later(self._gather_until - now, self._give_up)
         elif is_lone:  # waiting for the end of the iteration would add nothing
             self._leave()
-            self._give_way()
+            self._yield_cpu()
         else:
             self._call_soon(self._leave)
 
@@ -101,7 +101,7 @@ class Batcher:
         if self._awaits:
             self._await_nobody()
             if now - self._waits_since <= max(SHORT_S, WORTH_WAITING * self._took_s):
-                self._skipped_next = max(self._skipped_next // 2, FEWEST_SKIPPED)
+                self._skipped_next = max(self._skipped_next // 2, MIN_SKIPPED)
             else:
                 self._miss()
         if self._least:
@@ -118,7 +118,7 @@ class Batcher:
         self._is_in_progress = False
         self._took_s = now - self._left_at
         self._waits_since = now
-        if 1 < count + gathered <= MOST_AWAITED and self._skip == 0 and self.holds:
+        if 1 < count + gathered <= MAX_AWAITED and self._skip == 0 and self.holds:
             self._awaits = True
             self.wanted = count + gathered
             self._gather_until = now + GATHERED_S
@@ -142,4 +142,4 @@ class Batcher:
 
     def _miss(self) -> None:
         self._skip = self._skipped_next // PERSISTENCE if self._is_persistent() else self._skipped_next
-        self._skipped_next = min(2 * self._skipped_next, MOST_SKIPPED)
+        self._skipped_next = min(2 * self._skipped_next, MAX_SKIPPED)

@@ -132,7 +132,7 @@ class PendingCalls:
         self.slow_calls = slow_calls or never_slow()
         self.with_users = False
         """Whether authentication is enabled. Apply reports a change before responding to its request."""
-        self._users_told = False
+        self._auth_reported = False
         self.leader_reads = LeaseForwarder(
             self,
             member_id=member,
@@ -144,9 +144,9 @@ class PendingCalls:
         )
         self._flush = flush
         self._arrival = arrival if arrival is not None else RequestContext()
-        self._proposals_pace = Batcher(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
+        self._proposal_batcher = Batcher(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
         self._has_peers = False
-        self._reads_pace = Batcher(
+        self._read_batcher = Batcher(
             self._send_reads, call_soon, call_later, give_way, LEAST_READS, lambda: self._has_peers and is_cpu_short()
         )
         self._proposals_at = self._reads_at = 0.0  # arrival time of each pending batch's first request
@@ -198,7 +198,7 @@ class PendingCalls:
             self.failed += 1
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        pace = self._proposals_pace
+        pace = self._proposal_batcher
         if not pace.is_set:
             self._proposals_at = self.now()
         records = self._records
@@ -252,7 +252,7 @@ class PendingCalls:
         if len(self._waiting) >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        pace = self._reads_pace
+        pace = self._read_batcher
         if not pace.is_set:
             self._reads_at = self.now()
         sequence = self._next_read + len(self._reads)
@@ -288,9 +288,9 @@ class PendingCalls:
 
     def _send_read(self, record: bytes) -> None:
         self._reads.append(record)
-        if not self._reads_pace.is_set:
+        if not self._read_batcher.is_set:
             self._reads_at = self.now()
-            self._reads_pace.set(self._reads_at, is_lone=False)
+            self._read_batcher.set(self._reads_at, is_lone=False)
 
     def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
         """Sends raft a membership change or leadership transfer immediately. The sink gets the response.
@@ -324,7 +324,7 @@ class PendingCalls:
         self._reads = []
         self._sent_reads.append((self._reads_at, self._next_read, self._next_read + len(reads)))
         self._next_read += len(reads)
-        self._reads_pace.left(self.now(), len(self._waiting))
+        self._read_batcher.left(self.now(), len(self._waiting))
         self._send(Process.APPLY, Kind.READS, b"".join(reads))
 
     def _send_proposals(self, flags: int = 0) -> None:
@@ -338,7 +338,7 @@ class PendingCalls:
         self._others = []
         self._sent_bytes += self._records_bytes
         self._records_bytes = 0
-        self._proposals_pace.left(self.now(), len(self._waiting))
+        self._proposal_batcher.left(self.now(), len(self._waiting))
         batch = pack_batch(self._origin, self._member, self._incarnation, first, records, flags)
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
 
@@ -367,7 +367,7 @@ class PendingCalls:
             elif code & MORE:
                 call = waiting.get(sequence)
                 if sequence == USERS_SEQUENCE:
-                    self._users_told = True
+                    self._auth_reported = True
                     self.with_users = body != b"\0"
                 elif call is not None and not body:  # applied; the response may take long (C7)
                     waiting[sequence] = (call[0], call[1], False, *call[3:])
@@ -401,7 +401,7 @@ class PendingCalls:
                 else:
                     self._observe(now - sent_at, after - first, others)
             if count and not sent:
-                self._proposals_pace.answered(now, count, len(self._records))
+                self._proposal_batcher.answered(now, count, len(self._records))
         if last_read:
             reads = self._sent_reads
             count = 0
@@ -409,23 +409,23 @@ class PendingCalls:
                 _, first, after = reads.popleft()
                 count += after - first
             if count and not reads:
-                self._reads_pace.answered(now, count, len(self._reads))
+                self._read_batcher.answered(now, count, len(self._reads))
             if self._large.admitted:
                 self._large.release_ended(waiting)
         if slow:
-            self._tell_ended(slow, data, now)
+            self._log_completed(slow, data, now)
 
     def on_leadership(self, *, is_alone: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
         short. The leader batches the proposals of all members: holding them here too would only add latency."""
         self._has_peers = not is_alone
-        self._proposals_pace.holds = is_alone
-        self._reads_pace.set_least(LEAST_READS if is_alone else 0)
+        self._proposal_batcher.holds = is_alone
+        self._read_batcher.set_least(LEAST_READS if is_alone else 0)
 
     def on_serving(self, with_users: bool) -> None:
         """Sets the initial authentication state. A value received among apply's replies is at least as recent,
         whichever arrives first."""
-        if not self._users_told:
+        if not self._auth_reported:
             self.with_users = with_users
 
     def on_piece(self, data: bytes) -> None:
@@ -470,7 +470,7 @@ class PendingCalls:
             self._none_slow_before = 0.0
         return found
 
-    def _tell_ended(self, slow: dict[int, Call], data: bytes, now: float) -> None:
+    def _log_completed(self, slow: dict[int, Call], data: bytes, now: float) -> None:
         """Logs the slow calls that the replies in `data` complete."""
         ended = slow.keys() - self._waiting.keys()
         at = HEADER_BYTES

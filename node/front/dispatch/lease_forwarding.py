@@ -19,7 +19,7 @@ from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, Op, pa
 if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
 
-MAX_ASKS: Final = 20_000
+MAX_REQUESTS: Final = 20_000
 """Limit on requests in flight; further ones are rejected immediately."""
 
 NOBODY: Final = 0
@@ -80,7 +80,7 @@ class LeaseForwarder:
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._asks) >= MAX_ASKS:
+        if len(self._asks) >= MAX_REQUESTS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
         number = self._next

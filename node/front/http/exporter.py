@@ -37,13 +37,13 @@ class MemberCollector(Collector):
 
     def __init__(self, figures: MetricValues) -> None:
         assert figures.keys() <= SERIES.keys(), f"figures without a series: {figures.keys() - SERIES.keys()}"
-        self._figures = figures
+        self._metrics = figures
 
     def collect(self) -> Iterator[Metric]:
         """The families, in the order of their names."""
         for name, series in SERIES.items():
-            if name in self._figures:
-                yield _family(series, self._figures[name])
+            if name in self._metrics:
+                yield _family(series, self._metrics[name])
 
 
 def render(by_process: Mapping[int, MetricValues], asked: Iterable[int], member: MetricValues) -> bytes:

@@ -85,7 +85,7 @@ def stream_failure_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValue
     return {"etcd_network_server_stream_failures_total": [[list(labels), count] for labels, count in counts.items()]}
 
 
-def member_figures(*, member_id: int, api_version: str, cluster_version: str | None) -> MetricValues:
+def member_metrics(*, member_id: int, api_version: str, cluster_version: str | None) -> MetricValues:
     """The member-wide metrics. `cluster_version` is MAJOR.MINOR, or None if not yet known."""
     return {
         "etcd_server_id": [[[f"{member_id:x}"], 1]],

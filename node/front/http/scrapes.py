@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum import API_VERSION
 from kvorum.node.front.http.interfaces import MemberView, States
-from kvorum.node.front.http.metrics import member_figures
+from kvorum.node.front.http.metrics import member_metrics
 from kvorum.node.links.stats import MetricValues
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import Request
@@ -28,10 +28,10 @@ class Scrapes:
     scraper gets stale values, and a hundred scrapers cost as much as two.
     """
 
-    def __init__(self, member: MemberView, own_figures: Callable[[], MetricValues], run_in_thread: RunInThread) -> None:
-        """`own_figures` returns the metrics that only this process has and that are not summed."""
+    def __init__(self, member: MemberView, own_metrics: Callable[[], MetricValues], run_in_thread: RunInThread) -> None:
+        """`own_metrics` returns the metrics that only this process has and that are not summed."""
         self._member = member
-        self._own_figures = own_figures
+        self._own_metrics = own_metrics
         self._run_in_thread = run_in_thread
         self._waiting: list[Request] = []
         self._busy = False
@@ -51,12 +51,12 @@ class Scrapes:
         member = self._member
         cluster = member.cluster_version()
         figures = {
-            **member_figures(
+            **member_metrics(
                 member_id=member.member_id,
                 api_version=API_VERSION,
                 cluster_version=cluster.rpartition(".")[0] if cluster else None,
             ),
-            **self._own_figures(),
+            **self._own_metrics(),
         }
         by_process = {process: state["metrics"] for process, state in states.items()}
         zipped = [takes_gzip(request.header(b"accept-encoding") or "") for request in requests]

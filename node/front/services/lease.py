@@ -36,7 +36,7 @@ from kvorum.wire.routes import CancelReason
 
 MAX_TTL_S: Final = 9_000_000_000
 
-QUESTION_BYTES: Final = 16
+QUERY_BYTES: Final = 16
 """Upper bound on the size of a lease ID and a flag."""
 
 MAX_PENDING_KEEP_ALIVES: Final = 1024
@@ -98,7 +98,7 @@ def unary(member: Member, random_id: Callable[[], int], *, revokes_first: bool =
 
 def known_fields(message_type: Any, message: bytes) -> bytes:
     """Strips unknown fields, of any size, before a request is forwarded to the leader."""
-    if len(message) <= QUESTION_BYTES:
+    if len(message) <= QUERY_BYTES:
         return message
     question = message_type.FromString(message)
     question.DiscardUnknownFields()

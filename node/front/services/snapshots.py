@@ -31,7 +31,7 @@ PIECE_BYTES: Final = 8 * BLOB_BYTES
 """Size of each read, done in a thread."""
 
 
-def free_apart(file: int) -> None:
+def close_in_thread(file: int) -> None:
     """Closes an unlinked file in a separate thread. The last close frees it and waits for writeback, up to 0.5 s per
     GiB, which must not block other calls or background work."""
     Thread(target=os.close, args=(file,), name="free", daemon=True).start()
@@ -45,7 +45,7 @@ class Snapshots:
         member: Member,
         ask: Callable[[bytes], None],
         run_in_thread: RunInThread,
-        free: Callable[[int], None] = free_apart,
+        free: Callable[[int], None] = close_in_thread,
     ) -> None:
         self.member = member
         self.run_in_thread = run_in_thread

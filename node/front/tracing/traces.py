@@ -39,7 +39,7 @@ from kvorum.wire.routes import StreamHandler
 
 PER_MILLION: Final = 1_000_000
 
-LAST_WORDS_S: Final = 1.0
+FLUSH_TIMEOUT_S: Final = 1.0
 """How long shutdown waits to export the remaining spans."""
 
 FAULTS: Final = frozenset(
@@ -109,7 +109,7 @@ class Traces:
         # Not in an executor, which the event loop would wait for.
         threading.Thread(target=shut_down, name="last spans", daemon=True).start()
         with suppress(TimeoutError):
-            await asyncio.wait_for(sent.wait(), LAST_WORDS_S)
+            await asyncio.wait_for(sent.wait(), FLUSH_TIMEOUT_S)
 
     def unary(self, handlers: Mapping[str, GuardedHandler]) -> dict[str, GuardedHandler]:
         """Wraps unary handlers in spans."""

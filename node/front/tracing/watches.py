@@ -12,7 +12,7 @@ from opentelemetry.trace import Span
 from kvorum.node.front.tracing.details import Attributes, watch_attributes
 from kvorum.pb.rpc_pb2 import WatchRequest, WatchResponse
 
-MOST: Final = 1000
+MAX_SPANS: Final = 1000
 """Limit on open spans per stream; a client can create any number of watches."""
 
 
@@ -32,7 +32,7 @@ class WatchSpans:
         except DecodeError:
             return
         if request.HasField("create_request"):
-            room = len(self._open) + len(self._asked) < MOST
+            room = len(self._open) + len(self._asked) < MAX_SPANS
             self._asked.append(self._begin(watch_attributes(request.create_request)) if room else None)
 
     def on_reply(self, message: bytes) -> None:

@@ -11,14 +11,14 @@ from kvorum import API_VERSION, __version__
 from kvorum.errors import Status
 from kvorum.net.http_paths import redirect
 from kvorum.node.capabilities import required_by
-from kvorum.node.corruption import Finding, PeerHash, pack_answer, pack_refusal, read_question
+from kvorum.node.corruption import Finding, PeerHash, pack_answer, pack_refusal, read_hash_request
 from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.wire.exchange import JSON, Exchange, Request
 
 _NOT_DECIDED: Final = "not_decided"
 
-HASH_QUESTION_MAX_BYTES: Final = 1024
+HASH_REQUEST_MAX_BYTES: Final = 1024
 
 AskHash = Callable[[int, Callable[[PeerHash | Status], None]], None]
 """Requests this member's hash at a revision (0: current) and calls back once."""
@@ -79,13 +79,13 @@ class PeerRoutes:
         question = bytearray()
 
         def on_chunk(chunk: bytes) -> None:
-            question.extend(chunk[: HASH_QUESTION_MAX_BYTES + 1 - len(question)])
+            question.extend(chunk[: HASH_REQUEST_MAX_BYTES + 1 - len(question)])
 
         def on_end() -> None:
             try:
-                if len(question) > HASH_QUESTION_MAX_BYTES:
+                if len(question) > HASH_REQUEST_MAX_BYTES:
                     raise ValueError("too long")
-                revision = read_question(question)
+                revision = read_hash_request(question)
             except ValueError:
                 request.text(400, "error unmarshalling request\n")
             else:

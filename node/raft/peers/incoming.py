@@ -22,7 +22,7 @@ from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen, UnaryHan
 from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 
-STRANGERS: Final = 16
+MAX_UNKNOWN_PEERS: Final = 16
 """Limit on unknown members with open streams; further ones get RESOURCE_EXHAUSTED. A member added while this one was
 down may now be the leader, and can replicate its own addition only if it gets responses."""
 
@@ -62,7 +62,7 @@ class Receivers(Protocol):
     def on_stream(self, member: int) -> None:
         """A member has opened a stream."""
 
-    def on_stranger(self, member: int, urls: tuple[str, ...]) -> None:
+    def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
         """An unknown member with these peer URLs has opened a stream."""
 
     def on_gone(self, member: int) -> None:
@@ -136,7 +136,7 @@ class Incoming:
             urls = urls_of(head.metadata)
             if not known:
                 strangers = {member for member, _ in self._streams if not receivers.knows(member)}
-                if sender not in strangers and len(strangers) >= STRANGERS:
+                if sender not in strangers and len(strangers) >= MAX_UNKNOWN_PEERS:
                     raise StreamRefused(Code.RESOURCE_EXHAUSTED, "too many unknown members")
         except StreamRefused as refused:
             peer = stream.connection.peer
@@ -156,7 +156,7 @@ class Incoming:
         if known:
             receivers.on_stream(sender)
         else:
-            receivers.on_stranger(sender, urls)
+            receivers.on_unknown_peer(sender, urls)
         return receiver
 
 

@@ -148,7 +148,7 @@ class Peer:
         self._messages: ClientStream | None = None
         self._entries: ClientStream | None = None
         self._forwards: ClientStream | None = None
-        self._unwelcome = 0
+        self._unaccepted = 0
         """Streams that the peer has not accepted yet."""
         self._attempted_at = 0.0
         self._probed_at: float | None = None
@@ -175,7 +175,7 @@ class Peer:
             call = _Call(self)
             call.stream = channel.open(path, call, metadata)
             self._calls.append(call)
-        self._unwelcome = len(self._calls)
+        self._unaccepted = len(self._calls)
 
     def hint(self) -> None:
         """The peer has just connected to us, so it is up."""
@@ -208,10 +208,10 @@ class Peer:
 
     def on_welcome(self, call: _Call, message: bytes) -> None:
         """The peer has accepted a stream; this is the only message it sends."""
-        self._unwelcome -= 1
-        if message or self._unwelcome < 0:
+        self._unaccepted -= 1
+        if message or self._unaccepted < 0:
             self.on_lost(Code.INTERNAL, "unexpected response from the peer")
-        elif not self._unwelcome:
+        elif not self._unaccepted:
             self._messages, self._entries, self._forwards = (call.stream for call in self._calls)
             self.state = PeerState.CONNECTED
             self.connected_since = time.monotonic()
@@ -314,7 +314,7 @@ class Peer:
             self.failures += 1
         elif stream.queued_bytes > FORWARD_QUEUE_BYTES:
             self.failures += 1
-            self._say_slow(stream)
+            self._log_slow(stream)
         else:
             stream.send(payload)
             self.sent_bytes += len(payload)
@@ -339,10 +339,10 @@ class Peer:
     def _drop(self, count: int, stream: ClientStream | None) -> None:
         self.failures += count
         if stream is not None:
-            self._say_slow(stream)
+            self._log_slow(stream)
         self._around.unreachable(self.member)
 
-    def _say_slow(self, stream: ClientStream) -> None:
+    def _log_slow(self, stream: ClientStream) -> None:
         queued = stream.queued_bytes
         self._around.say(Level.WARN, self.member, "a peer is not reading its messages", queued_bytes=queued)
 

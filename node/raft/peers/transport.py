@@ -45,7 +45,7 @@ CLOCK_DRIFT_S: Final = 1.0
 LOG_AGAIN_S: Final = 30.0
 """Minimum interval between identical log messages about one member."""
 
-SAID_MAX: Final = 1000
+LOGGED_MAX: Final = 1000
 
 BACKLOG: Final = 1024
 
@@ -82,9 +82,9 @@ class PeerTransport:
         self.refusals = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
         self._logger = logger
         self._send_snapshot = send_snapshot
-        self._further_figures = tuple(figures)
+        self._extra_metrics = tuple(figures)
         self._peers: dict[int, Peer] = {}
-        self._guests: set[int] = set()  # peers with open streams that are not known members yet
+        self._unknown_peers: set[int] = set()  # peers with open streams that are not known members yet
         self._members = members
         self._incoming = Incoming(self)
         self._pages = PeerRoutes(identity.cluster_id, members, cluster_version, ask_hash, store_format)
@@ -95,7 +95,7 @@ class PeerTransport:
         self._aside: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._said: dict[tuple[int, str], float] = {}
-        self._told_removed = False
+        self._reported_removed = False
         self._closed = False
 
     # lifecycle
@@ -137,8 +137,8 @@ class PeerTransport:
         """See Transport."""
         self.removed = frozenset(removed)
         assert self.identity.member_id not in urls, "a member is no peer of itself"
-        self._guests -= urls.keys() | self.removed
-        for member in [member for member in self._peers if member not in urls and member not in self._guests]:
+        self._unknown_peers -= urls.keys() | self.removed
+        for member in [member for member in self._peers if member not in urls and member not in self._unknown_peers]:
             self._peers.pop(member).close()
         for member, member_urls in urls.items():
             peer_or_none = self._peers.get(member)
@@ -195,7 +195,7 @@ class PeerTransport:
         peers = [(f"{member:x}", peer) for member, peer in self._peers.items()]
         counts = [(f"{member:x}", counts) for member, counts in self._incoming.counts.items()]
         figures: MetricValues = {}
-        for further in self._further_figures:
+        for further in self._extra_metrics:
             figures |= further()
         return figures | {
             "etcd_network_known_peers": [
@@ -238,14 +238,14 @@ class PeerTransport:
     def unreachable(self, member: int) -> None:
         """See PeerContext."""
         if not self._unreachable:
-            self.loop.call_soon(self._tell_unreachable)
+            self.loop.call_soon(self._report_unreachable)
         self._unreachable[member] = None
 
     def told_removed(self, member: int) -> None:
         """See PeerContext."""
         self._logger.warn("a peer reports that this member was removed from the cluster", remote_peer_id=f"{member:x}")
-        if not self._told_removed and self._handlers is not None:
-            self._told_removed = True
+        if not self._reported_removed and self._handlers is not None:
+            self._reported_removed = True
             self.loop.call_soon(self._handlers.on_removed)
 
     def say(self, level: Level, member: int, text: str, **fields: object) -> None:
@@ -254,7 +254,7 @@ class PeerTransport:
         key = (member, text)
         if now < self._said.get(key, now):
             return
-        if len(self._said) >= SAID_MAX:
+        if len(self._said) >= LOGGED_MAX:
             self._said.clear()
         self._said[key] = now + LOG_AGAIN_S
         if member:
@@ -270,7 +270,7 @@ class PeerTransport:
 
     def knows(self, member: int) -> bool:
         """See Receivers."""
-        return member in self._peers and member not in self._guests
+        return member in self._peers and member not in self._unknown_peers
 
     def on_stream(self, member: int) -> None:
         """See Receivers."""
@@ -278,7 +278,7 @@ class PeerTransport:
         if peer is not None:
             peer.hint()
 
-    def on_stranger(self, member: int, urls: tuple[str, ...]) -> None:
+    def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
         """See Receivers."""
         peer = self._peers.get(member)
         if not urls or self._closed:
@@ -287,14 +287,14 @@ class PeerTransport:
             peer.set_urls(urls)
             peer.hint()
         else:
-            self._guests.add(member)
+            self._unknown_peers.add(member)
             peer = self._peers[member] = Peer(member, urls, self)
             peer.connect()
 
     def on_gone(self, member: int) -> None:
         """See Receivers."""
-        if member in self._guests:
-            self._guests.discard(member)
+        if member in self._unknown_peers:
+            self._unknown_peers.discard(member)
             self._peers.pop(member).close()
 
     def on_messages(self, sender: int, messages: list[Message]) -> None:
@@ -309,7 +309,7 @@ class PeerTransport:
 
     # internals
 
-    def _tell_unreachable(self) -> None:
+    def _report_unreachable(self) -> None:
         members, self._unreachable = self._unreachable, {}
         if self._handlers is not None and not self._closed:
             for member in members:

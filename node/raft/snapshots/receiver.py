@@ -39,7 +39,7 @@ QUEUE_BYTES: Final = 1024 * KIB
 ABSENCE_S: Final = 60.0
 """A disconnected or idle sender can resume within this time; afterwards the partial snapshot is dropped."""
 
-_NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 class LogPosition(NamedTuple):
@@ -67,7 +67,7 @@ class Done(Protocol):
     def __call__(self, error: BaseException | None) -> None: ...
 
 
-RunAside = Callable[[Callable[[], None], Done], None]
+RunInThread = Callable[[Callable[[], None], Done], None]
 """Runs work in order on the disk thread, then calls `done` in the event loop."""
 
 
@@ -127,7 +127,7 @@ class SnapshotReceiver:
         removed: Callable[[], Collection[int]],
         standing: Callable[[], LogPosition],
         on_received: Callable[[Message], None],
-        run_in_thread: RunAside,
+        run_in_thread: RunInThread,
         now: Callable[[], float],
         logger: Logger,
         files: Files | None = None,
@@ -223,7 +223,7 @@ class SnapshotReceiver:
             self._go_on(current, stream)
             return
         if current is not None:
-            self._make_way(current, header)
+            self._supersede(current, header)
         spool = Spool(self._snap_path, header, self._files, self._counts.fsync_s)
         reception = self._current = _Reception(stream.sender, message, header, spool, stream, self._now())
         stream.reception = reception
@@ -334,7 +334,7 @@ class SnapshotReceiver:
         if current.queued_bytes >= QUEUE_BYTES:
             stream.pause()
 
-    def _make_way(self, current: _Reception, header: Header) -> None:
+    def _supersede(self, current: _Reception, header: Header) -> None:
         """Drops the current snapshot for a new one. Raises StreamRefused if it must be retained."""
         snap = header.message
         assert snap.snapshot is not None
@@ -379,7 +379,7 @@ class SnapshotReceiver:
         self._run_in_thread(current.spool.finish, finished)
 
     def _fail_with(self, current: _Reception, error: BaseException) -> None:
-        if isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_ROOM):
+        if isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_SPACE):
             self._fail(current, Code.RESOURCE_EXHAUSTED, str(error))
         elif isinstance(error, Damaged):
             self._fail(current, Code.DATA_LOSS, str(error))

@@ -10,7 +10,7 @@ from kvorum.node.apply import process
 from kvorum.node.apply.host import host, quota
 from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.host import Job
-from kvorum.node.apply.maintenance.compactor import MOST_ROWS, RETRY_S, Compactor
+from kvorum.node.apply.maintenance.compactor import MAX_ROWS, RETRY_S, Compactor
 from kvorum.node.apply.maintenance.internal_proposals import split_replies
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.database import Cursor, Database
@@ -275,7 +275,7 @@ def test_P20_a_slow_execution_is_told(tmp_path: Path) -> None:
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"a")))))
     assert apply.log.has('"apply request took too long"')
     assert apply.log.has('"expected-duration":"1µs"')
-    assert apply.apply._figures.slow_applies > 0
+    assert apply.apply._metrics.slow_applies > 0
     apply.close()
 
 
@@ -434,7 +434,7 @@ def test_C6_so_many_rows_are_followed_by_a_pause_in_all(tmp_path: Path, batch_li
     under_test.store.compact(601)
     under_test.store.commit()
     slices, waited_s = under_test.run_to_end()
-    rows = min(batch_limit, MOST_ROWS)
+    rows = min(batch_limit, MAX_ROWS)
     assert slices >= (600 + 300) // rows, "all versions are hashed, then half of them deleted"
     assert waited_s == pytest.approx(slices * 0.01 * rows / batch_limit, rel=0.2)
     assert under_test.store.store.compaction.finished_revision == 601
@@ -451,10 +451,10 @@ def test_slices_get_smaller_where_rows_take_long(tmp_path: Path) -> None:
         due_at = under_test.compactor.due_at
         assert due_at is not None
         under_test.clock.now_s = due_at
-    assert under_test.compactor._rows == MOST_ROWS // 32
+    assert under_test.compactor._rows == MAX_ROWS // 32
     under_test.clock.step_s = 0.0
     under_test.run_to_end()
-    assert under_test.compactor._rows == MOST_ROWS
+    assert under_test.compactor._rows == MAX_ROWS
     under_test.close()
 
 

@@ -32,7 +32,7 @@ class ApplyUnderTest:
     def state(self) -> dict[str, Any]:
         """What it tells of itself."""
         apply = self.apply
-        return state_of(self.child, apply._machine, apply._reads, apply._figures, apply._times, apply._health)
+        return state_of(self.child, apply._machine, apply._reads, apply._metrics, apply._times, apply._health)
 
     def turn(self, *data: Frame, control: tuple[Frame, ...] = ()) -> None:
         self.apply.turn(Arrivals(list(control), list(data)))

@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from kvorum.node.flags.default_host import ADDRESSES, ROUTES, ask_kernel, default_host
+from kvorum.node.flags.default_host import ADDRESSES, ROUTES, default_host, netlink_dump
 
 ETH0, LO = 4, 1
 
@@ -74,5 +74,5 @@ def test_none(routes: tuple[bytes, ...], text: str) -> None:
 def test_this_machine_s_kernel_is_understood() -> None:
     """It may have no route, but it has a loopback interface."""
     through_loopback = route(interface=number(socket.if_nametoindex("lo")))
-    assert default_host(lambda what: through_loopback if what == ROUTES else ask_kernel(what)) == "127.0.0.1"
-    assert ask_kernel(ROUTES)
+    assert default_host(lambda what: through_loopback if what == ROUTES else netlink_dump(what)) == "127.0.0.1"
+    assert netlink_dump(ROUTES)

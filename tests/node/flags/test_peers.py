@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.node.config import TlsVersion
 from kvorum.node.flags import Start, parse
-from kvorum.node.tls import asks_for_certificates
+from kvorum.node.tls import requires_certificates
 from kvorum.urls import Url
 from tests.node.flags.parsed import DEFAULT_HOST, config, error, run
 
@@ -112,9 +112,9 @@ class TestTls:
 
     def test_certificates_that_members_make_themselves_are_not_asked_for(self) -> None:
         arguments = (*HTTPS, "--peer-auto-tls", "--peer-client-cert-auth")
-        assert not asks_for_certificates(config(*arguments).peer_tls)
+        assert not requires_certificates(config(*arguments).peer_tls)
         assert "peer certificates are not verified with --peer-auto-tls" in warnings(*arguments)
-        assert asks_for_certificates(config(*HTTPS, *FILES, "--peer-client-cert-auth").peer_tls)
+        assert requires_certificates(config(*HTTPS, *FILES, "--peer-client-cert-auth").peer_tls)
 
 
 def test_every_setting_of_the_log_and_the_elections_arrives() -> None:

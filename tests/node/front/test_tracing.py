@@ -18,7 +18,7 @@ from kvorum.node.config import Tracing
 from kvorum.node.front.member import AnyHead
 from kvorum.node.front.tracing.details import DETAILS
 from kvorum.node.front.tracing.traces import Traces
-from kvorum.node.front.tracing.watches import MOST
+from kvorum.node.front.tracing.watches import MAX_SPANS
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     Compare,
@@ -275,9 +275,9 @@ def test_each_watch_of_a_stream_has_a_span() -> None:
 
 def test_the_spans_of_a_stream_are_bounded() -> None:
     watches = Watches()
-    for _ in range(MOST + 5):
+    for _ in range(MAX_SPANS + 5):
         watches.ask(create_request=WatchCreateRequest(key=b"k"))
-    for number in range(MOST + 5):
+    for number in range(MAX_SPANS + 5):
         watches.answer(created=True, watch_id=number)
     watches.handler.on_cancel(CancelReason.LOST)
-    assert len(watches.ended()) == MOST
+    assert len(watches.ended()) == MAX_SPANS

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack
-from kvorum.node.links.inbox import DATAGRAM_BYTES, MOST_FRAMES, BoundDatagrams, Datagrams, Inbox, Sender
+from kvorum.node.links.inbox import DATAGRAM_BYTES, MAX_FRAMES, BoundDatagrams, Datagrams, Inbox, Sender
 
 
 class Way:
@@ -101,11 +101,11 @@ def test_small_frames_are_datagrams_while_there_is_room_and_all_others_queue() -
 
 def test_the_queue_is_left_alone_unless_it_is_asked_for_and_says_whether_more_may_be_left() -> None:
     ways = Ways(most_datagrams=0)
-    for _ in range(MOST_FRAMES + 1):
+    for _ in range(MAX_FRAMES + 1):
         ways.senders[0].send(Kind.REPLIES, 0, b"")
         ways.queue.deliver()
     assert ways.inbox.read(queued=False) == []
-    assert len(ways.inbox.read(queued=True)) == MOST_FRAMES
+    assert len(ways.inbox.read(queued=True)) == MAX_FRAMES
     assert ways.inbox.left
     assert len(ways.inbox.read(queued=True)) == 1
     assert not ways.inbox.left

@@ -22,8 +22,8 @@ def test_an_apply_that_speaks_less_often_than_leaders_are_elected_does_not_stand
             log.append([entry(index)])
             delivery.hand_out([entry(index)])
             clock.now_s += PROGRESS_S / 3
-            assert not delivery.stands_still(PROGRESS_S / 2)
+            assert not delivery.is_stalled(PROGRESS_S / 2)
             if index % 3 == 0:
                 delivery.on_progress(index - 1)
         clock.now_s += 1.0
-        assert delivery.stands_still(1.0)
+        assert delivery.is_stalled(1.0)

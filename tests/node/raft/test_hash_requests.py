@@ -11,7 +11,7 @@ from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import READ, REPLY, Op
-from kvorum.node.raft.hash_requests import ASKS_MAX, HashRequests
+from kvorum.node.raft.hash_requests import REQUESTS_MAX, HashRequests
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from tests.node.links.waiting import wait_for
 
@@ -73,7 +73,7 @@ def test_the_answer_is_apply_s(pair: Pair) -> None:
 
 
 def test_too_many_at_once_are_refused(pair: Pair) -> None:
-    for _ in range(ASKS_MAX):
+    for _ in range(REQUESTS_MAX):
         pair.ask(0)
     assert not pair.told
     pair.ask(0)

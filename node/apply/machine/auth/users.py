@@ -42,7 +42,7 @@ from kvorum.ranges import FROM_KEY
 ROOT: Final = "root"
 """The name of the mandatory user, and of the role with full access."""
 
-MAX_KEPT: Final = 10_000
+MAX_CACHED: Final = 10_000
 """Size of the permission cache, which is keyed by user and auth revision."""
 
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
@@ -64,7 +64,7 @@ class AuthStore:
         self._users: dict[str, User] = {}
         self._users_since: dict[str, int] = {}  # the same for each user
         self._roles: dict[str, Role] = {}
-        self.rights = lru_cache(MAX_KEPT)(self._work_out)
+        self.rights = lru_cache(MAX_CACHED)(self._compute_permissions)
         """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
         Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
@@ -96,7 +96,7 @@ class AuthStore:
 
     # queries
 
-    def _work_out(self, asks: bytes) -> Permissions:
+    def _compute_permissions(self, asks: bytes) -> Permissions:
         name = self.check_user(asks)
         known, revision = USER.unpack_from(asks)
         if known == AuthMethod.MEMBER:

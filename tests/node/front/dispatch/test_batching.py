@@ -7,10 +7,10 @@ import itertools
 import pytest
 
 from kvorum.node.front.dispatch.batching import (
-    FEWEST_SKIPPED,
     GATHERED_S,
     HELD_S,
-    MOST_AWAITED,
+    MAX_AWAITED,
+    MIN_SKIPPED,
     SHORT_S,
     WORTH_WAITING,
     Batcher,
@@ -171,7 +171,7 @@ def test_nobody_waits_long_for_a_batch_that_takes_its_time(h: Harness) -> None:
 
 def test_those_who_do_not_come_are_awaited_ever_more_rarely(h: Harness) -> None:
     awaited = []
-    for turn in range(10 * FEWEST_SKIPPED):
+    for turn in range(10 * MIN_SKIPPED):
         h.ask(2)
         h.leave()
         h.answer()
@@ -200,7 +200,7 @@ def test_who_comes_late_is_not_awaited_again(h: Harness) -> None:
 
 
 def test_of_many_nobody_is_awaited(h: Harness) -> None:
-    h.ask(MOST_AWAITED + 1)
+    h.ask(MAX_AWAITED + 1)
     h.leave()
     h.answer()
     assert h.pace.wanted == LEAST

@@ -105,7 +105,7 @@ def test_others_are_awaited_when_all_of_a_batch_is_answered() -> None:
     h.turn()
     for token in (3, 4):
         h.calls.read(h.sink, token, Op.RANGE, b"")
-    pace = h.calls._reads_pace
+    pace = h.calls._read_batcher
     h.answer(*[(FIRST_READ_SEQUENCE + number, 0, b"") for number in (0, 1)])
     assert pace.wanted == LEAST_READS
     h.answer((FIRST_READ_SEQUENCE + 2, 0, b""))

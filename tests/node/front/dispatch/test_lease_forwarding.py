@@ -183,7 +183,7 @@ def test_L12_the_end_of_the_request_timeout(h: Harness, leader: int, status: err
 
 
 def test_the_questions_of_a_front_are_bounded(h: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_ASKS", 1)
+    monkeypatch.setattr(module, "MAX_REQUESTS", 1)
     h.ask(1)
     h.ask(2)
     assert h.said() == [(2, *errors.REQUEST_TOO_MANY_REQUESTS)]

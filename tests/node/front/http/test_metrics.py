@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvorum.errors import CODE_NAMES, Code
 from kvorum.json.routes import METHODS
 from kvorum.node.front.http.exporter import render
-from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_figures
+from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_metrics
 from kvorum.node.front.http.process_metrics import figures_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, MetricValues, SeriesType, histogram
@@ -228,14 +228,14 @@ def test_grpc_types(path: str, kind: str) -> None:
 
 def test_the_member_as_labels() -> None:
     page = samples(
-        render({}, [], member_figures(member_id=0x8E9E05C52164694D, api_version="3.7.0", cluster_version="3.7"))
+        render({}, [], member_metrics(member_id=0x8E9E05C52164694D, api_version="3.7.0", cluster_version="3.7"))
     )
     assert page["etcd_server_id", (("server_id", "8e9e05c52164694d"),)] == 1
     assert page["etcd_server_version", (("server_version", "3.7.0"),)] == 1
     assert page["etcd_cluster_version", (("cluster_version", "3.7"),)] == 1
     (python,) = [dict(labels) for name, labels in page if name == "python_info"]
     assert python["version"] == ".".join([python["major"], python["minor"], python["patchlevel"]])
-    undecided = render({}, [], member_figures(member_id=1, api_version="3.7.0", cluster_version=None))
+    undecided = render({}, [], member_metrics(member_id=1, api_version="3.7.0", cluster_version=None))
     assert b"etcd_cluster_version{" not in undecided
 
 

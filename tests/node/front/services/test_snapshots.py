@@ -14,7 +14,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.member import Limits, Member
-from kvorum.node.front.services.snapshots import MAX_SNAPSHOTS, SnapshotCall, Snapshots, free_apart
+from kvorum.node.front.services.snapshots import MAX_SNAPSHOTS, SnapshotCall, Snapshots, close_in_thread
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK
 from kvorum.pb.rpc_pb2 import SnapshotResponse
 from tests.fakes import Head, Stream
@@ -140,7 +140,7 @@ def test_a_file_is_freed_beside_the_loop(front: FrontUnderTest) -> None:
 
 def test_freeing_a_file_closes_it() -> None:
     read, written = os.pipe()
-    free_apart(written)
+    close_in_thread(written)
     assert os.read(read, 1) == b"", "the other end hears of it"
     os.close(read)
 

@@ -8,7 +8,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
-from kvorum.node.raft.peers.http_routes import HASH_QUESTION_MAX_BYTES, PeerRoutes
+from kvorum.node.raft.peers.http_routes import HASH_REQUEST_MAX_BYTES, PeerRoutes
 from kvorum.node.start.remote_http import ask_hash as ask_hash_of
 from kvorum.wire.server import Server
 from tests.node.flags.parsed import config
@@ -89,7 +89,7 @@ def test_members_ask_each_other() -> None:
         (GET, b'{"revision":13}', 400, b"mvcc: required revision is a future revision\n"),
         (GET, b"", 400, b"error unmarshalling request\n"),
         (GET, b'{"revision":"x"}', 400, b"error unmarshalling request\n"),
-        (GET, b" " * HASH_QUESTION_MAX_BYTES + b"{}", 400, b"error unmarshalling request\n"),
+        (GET, b" " * HASH_REQUEST_MAX_BYTES + b"{}", 400, b"error unmarshalling request\n"),
         (GET + b"\r\nX-Etcd-Cluster-ID: c2", b"{}", 412, b"cluster ID mismatch\n"),
         (b"POST /members/hashkv HTTP/1.1", b"{}", 405, b"Method Not Allowed\n"),
     ],
