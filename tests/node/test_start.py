@@ -142,7 +142,7 @@ def test_a_log_that_cannot_be_opened(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("lacks", "text"),
     [
-        ("rocksdict", "this needs the package rocksdict, which is not installed; "),
+        ("rocksdict", "the required package rocksdict is not installed; "),
         ("opentelemetry.sdk", "--enable-distributed-tracing needs OpenTelemetry: pip install 'kvorum[tracing]'"),
     ],
 )

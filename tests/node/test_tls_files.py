@@ -60,7 +60,7 @@ def test_a_member(prefix: str, ours: Authority, files: Files, encrypted: Path, t
     good += [f"--{name}key-file={files.key}" for name in ("", "peer-") if name != prefix]
     for certificate, key, text in (
         (files.certificate, encrypted, f"cannot use {encrypted}: the private key is encrypted"),
-        (files.certificate, other.key, f"cannot use {other.key}: the private key belongs to another certificate"),
+        (files.certificate, other.key, f"cannot use {other.key}: the private key does not match the certificate"),
         (files.key, files.certificate, f"cannot use {files.key}: there is no certificate in it (PEM), but a private"),
     ):
         pair = (f"--{prefix}cert-file={certificate}", f"--{prefix}key-file={key}")

@@ -328,7 +328,7 @@ def test_a_signal_between_two_generations_ends_the_wait(tmp_path: Path, monkeypa
     assert isinstance(parsed, Start)
 
     def sink(level: Level, line: bytes) -> None:
-        if level is Level.ERROR and b"all are started again" in line:
+        if level is Level.ERROR and b"restarting all processes" in line:
             os.kill(os.getpid(), signal.SIGTERM)
 
     log = Logger((sink,), Level.INFO, LogFormat.JSON)
