@@ -207,7 +207,8 @@ def read_int(value: str, least: int, most: int, parser: str, base: int = 0) -> i
             raise ValueError
         if (base and "_" in digits) or (base == 16 and digits[:2] in ("0x", "0X")):
             raise ValueError
-        read = int(digits, 8 if octal else base)
+        is_huge = digits.isdigit() and len(digits.lstrip("0")) > 100  # int() rejects thousands of digits
+        read = 10**100 if is_huge else int(digits, 8 if octal else base)
     except ValueError:
         raise ValueError(f"strconv.{parser}: parsing {quoted(value)}: invalid syntax") from None
     read = -read if value.startswith("-") else read
