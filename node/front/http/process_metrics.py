@@ -17,7 +17,7 @@ READ: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fd
 """The series read from each process."""
 
 
-def figures_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
+def metrics_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
     """Aggregates the metrics of these processes, skipping any that have exited.
 
     CPU and memory are summed. File descriptor limits are per process, so the process closest to its limit is reported.

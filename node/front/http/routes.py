@@ -15,6 +15,7 @@ from kvorum.console.files import ROOT as CONSOLE_ROOT
 from kvorum.console.files import redirect_browser
 from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
+from kvorum.node.flags.command_line import shown
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.access import Access
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
@@ -141,9 +142,9 @@ class HttpRoutes:
         def on_states(states: States) -> None:
             def work() -> bytes:
                 # imports the Prometheus library; see `exporter`
-                from kvorum.node.front.http.process_metrics import figures_of
+                from kvorum.node.front.http.process_metrics import metrics_of
 
-                return debug_vars(member.member_id, member.command_line(), figures_of(member.pids()), states)
+                return debug_vars(member.member_id, member.command_line(), metrics_of(member.pids()), states)
 
             self._run_in_thread(work, done)
 
@@ -156,7 +157,7 @@ class HttpRoutes:
 def debug_vars(member_id: int, command_line: Sequence[str], figures: MetricValues, states: States) -> bytes:
     """The body of /debug/vars. `figures` come from `process_metrics`."""
     values = {
-        "cmdline": list(command_line),
+        "cmdline": shown(command_line),
         "file_descriptor_limit": figures.get("os_fd_limit", 0),
         "memstats": {
             "Alloc": figures.get("process_resident_memory_bytes", 0),

@@ -64,9 +64,9 @@ class Scrapes:
         def work() -> tuple[bytes, bytes]:
             # Imported lazily: see exporter.py.
             from kvorum.node.front.http.exporter import render
-            from kvorum.node.front.http.process_metrics import figures_of
+            from kvorum.node.front.http.process_metrics import metrics_of
 
-            page = render(by_process, member.processes(), {**figures, **figures_of(member.pids())})
+            page = render(by_process, member.processes(), {**figures, **metrics_of(member.pids())})
             return page, gzip.compress(page, GZIP_LEVEL, mtime=0) if any(zipped) else b""
 
         self._run_in_thread(work, lambda pages: self._answer(requests, zipped, *pages))
