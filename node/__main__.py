@@ -14,7 +14,7 @@ from kvorum.runtime.platforms import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux()
-    gc.disable()  # what is loaded stays: looking for garbage in it takes 20 ms. The supervisor turns it on again.
+    gc.disable()  # collections during the imports take 20 ms and free nothing; the supervisor enables it again
 
 from kvorum import API_VERSION, __version__
 from kvorum.net.listeners import ListenFailed

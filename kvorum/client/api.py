@@ -41,43 +41,38 @@ LEASE_REVOKE: Final = Method(paths.LEASE_REVOKE, rpc.LeaseRevokeRequest, rpc.Lea
 TIME_TO_LIVE: Final = Method(paths.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse)
 LEASE_LEASES: Final = Method(paths.LEASE_LEASES, rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse)
 
-_CLUSTER: Final = "/etcdserverpb.Cluster/Member"
 MEMBER_LIST: Final = Method(paths.MEMBER_LIST, rpc.MemberListRequest, rpc.MemberListResponse)
-MEMBER_ADD: Final = Method(_CLUSTER + "Add", rpc.MemberAddRequest, rpc.MemberAddResponse)
-MEMBER_REMOVE: Final = Method(_CLUSTER + "Remove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse)
-MEMBER_UPDATE: Final = Method(_CLUSTER + "Update", rpc.MemberUpdateRequest, rpc.MemberUpdateResponse)
-MEMBER_PROMOTE: Final = Method(_CLUSTER + "Promote", rpc.MemberPromoteRequest, rpc.MemberPromoteResponse)
+MEMBER_ADD: Final = Method(paths.MEMBER_ADD, rpc.MemberAddRequest, rpc.MemberAddResponse)
+MEMBER_REMOVE: Final = Method(paths.MEMBER_REMOVE, rpc.MemberRemoveRequest, rpc.MemberRemoveResponse)
+MEMBER_UPDATE: Final = Method(paths.MEMBER_UPDATE, rpc.MemberUpdateRequest, rpc.MemberUpdateResponse)
+MEMBER_PROMOTE: Final = Method(paths.MEMBER_PROMOTE, rpc.MemberPromoteRequest, rpc.MemberPromoteResponse)
 
-_MAINTENANCE: Final = "/etcdserverpb.Maintenance/"
 ALARM: Final = Method(paths.ALARM, rpc.AlarmRequest, rpc.AlarmResponse)
 STATUS: Final = Method(paths.STATUS, rpc.StatusRequest, rpc.StatusResponse)
 HASH: Final = Method(paths.HASH, rpc.HashRequest, rpc.HashResponse)
 HASH_KV: Final = Method(paths.HASH_KV, rpc.HashKVRequest, rpc.HashKVResponse)
-DEFRAGMENT: Final = Method(_MAINTENANCE + "Defragment", rpc.DefragmentRequest, rpc.DefragmentResponse)
-MOVE_LEADER: Final = Method(_MAINTENANCE + "MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse)
-DOWNGRADE: Final = Method(_MAINTENANCE + "Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse)
+DEFRAGMENT: Final = Method(paths.DEFRAGMENT, rpc.DefragmentRequest, rpc.DefragmentResponse)
+MOVE_LEADER: Final = Method(paths.MOVE_LEADER, rpc.MoveLeaderRequest, rpc.MoveLeaderResponse)
+DOWNGRADE: Final = Method(paths.DOWNGRADE, rpc.DowngradeRequest, rpc.DowngradeResponse)
 SNAPSHOT: Final = StreamingMethod(paths.SNAPSHOT, rpc.SnapshotRequest, rpc.SnapshotResponse)
 
-_AUTH: Final = "/etcdserverpb.Auth/"
 AUTHENTICATE: Final = Method(paths.AUTHENTICATE, rpc.AuthenticateRequest, rpc.AuthenticateResponse)
-AUTH_ENABLE: Final = Method(_AUTH + "AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
-AUTH_DISABLE: Final = Method(_AUTH + "AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
+AUTH_ENABLE: Final = Method(paths.AUTH_ENABLE, rpc.AuthEnableRequest, rpc.AuthEnableResponse)
+AUTH_DISABLE: Final = Method(paths.AUTH_DISABLE, rpc.AuthDisableRequest, rpc.AuthDisableResponse)
 AUTH_STATUS: Final = Method(paths.AUTH_STATUS, rpc.AuthStatusRequest, rpc.AuthStatusResponse)
-USER_ADD: Final = Method(_AUTH + "UserAdd", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
+USER_ADD: Final = Method(paths.USER_ADD, rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
 USER_GET: Final = Method(paths.USER_GET, rpc.AuthUserGetRequest, rpc.AuthUserGetResponse)
 USER_LIST: Final = Method(paths.USER_LIST, rpc.AuthUserListRequest, rpc.AuthUserListResponse)
-USER_DELETE: Final = Method(_AUTH + "UserDelete", rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse)
+USER_DELETE: Final = Method(paths.USER_DELETE, rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse)
 USER_CHANGE_PASSWORD: Final = Method(
-    _AUTH + "UserChangePassword", rpc.AuthUserChangePasswordRequest, rpc.AuthUserChangePasswordResponse
+    paths.USER_CHANGE_PASSWORD, rpc.AuthUserChangePasswordRequest, rpc.AuthUserChangePasswordResponse
 )
-USER_GRANT_ROLE: Final = Method(_AUTH + "UserGrantRole", rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse)
-USER_REVOKE_ROLE: Final = Method(
-    _AUTH + "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse
-)
-ROLE_ADD: Final = Method(_AUTH + "RoleAdd", rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
+USER_GRANT_ROLE: Final = Method(paths.USER_GRANT_ROLE, rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse)
+USER_REVOKE_ROLE: Final = Method(paths.USER_REVOKE_ROLE, rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse)
+ROLE_ADD: Final = Method(paths.ROLE_ADD, rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
 ROLE_GET: Final = Method(paths.ROLE_GET, rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse)
 ROLE_LIST: Final = Method(paths.ROLE_LIST, rpc.AuthRoleListRequest, rpc.AuthRoleListResponse)
-ROLE_DELETE: Final = Method(_AUTH + "RoleDelete", rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse)
+ROLE_DELETE: Final = Method(paths.ROLE_DELETE, rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse)
 ROLE_GRANT_PERMISSION: Final = Method(
     paths.ROLE_GRANT_PERMISSION, rpc.AuthRoleGrantPermissionRequest, rpc.AuthRoleGrantPermissionResponse
 )

@@ -91,7 +91,7 @@ def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iter
         with closing(Database(path)) as copy:
             rows = store.committed(b"", ROWS_END)
             while batch := list(islice(rows, _COPY_ROWS)):
-                copy.write_in_subprocess(batch)
+                copy.write_unbatched(batch)
         with closing(Database(path)) as copy:  # reopened to load the copied cursor
             machine = OfflineStore(copy).machine()
             for term, index, type_, data in entries:

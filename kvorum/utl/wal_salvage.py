@@ -90,7 +90,7 @@ def _segment_records(name: str, reader: RecordReader, *, is_last: bool) -> Itera
         verdict = ending(data, reader.offset, reader.chain)
         if verdict is TailEnd.CLEAN or (verdict is TailEnd.TORN and is_last):
             return
-        yield LogDamaged(name, reader.offset, "a record with a wrong checksum")
+        yield LogDamaged(name, reader.offset, "record checksum mismatch")
         for match in _RECORD_TYPE.finditer(data, reader.offset + 1):
             offset = match.start()
             if offset % 8 == 0 and (payload := records.payload_at(data, offset)) is not None:

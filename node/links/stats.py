@@ -197,7 +197,7 @@ _APPLY: Final = (
     _histogram(
         "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
         INDEX_PAUSE_BOUNDS_MS,
-        "Duration of pauses caused by compacting the key index.",
+        "Always empty, since kvorum's key index needs no compaction. Exported for etcd dashboards.",
     ),
     _counter("etcd_debugging_lease_granted_total", "Leases granted."),
     _counter("etcd_debugging_lease_revoked_total", "Leases revoked."),

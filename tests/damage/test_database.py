@@ -35,7 +35,7 @@ READS = {
 @pytest.fixture
 def sst(tmp_path):
     with closing(Database(str(tmp_path))) as database:
-        database.write_in_subprocess(ROWS)
+        database.write_unbatched(ROWS)
     return largest_sst(tmp_path)
 
 

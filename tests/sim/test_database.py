@@ -65,7 +65,7 @@ def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | Non
                 if step == "pend":
                     database.pending |= rows
                 elif step == "apart":
-                    database.write_in_subprocess(rows.items())
+                    database.write_unbatched(rows.items())
                 elif step == "commit":
                     database.commit(position)
                 elif step == "flush":
@@ -87,10 +87,10 @@ def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | Non
 def test_a_crash_leaves_first_writes_but_no_later_without_an_earlier_one() -> None:
     files = DatabaseFiles()
     database = SimulatedDatabase(files)
-    database.write_in_subprocess([(b"a", b"0")])
+    database.write_unbatched([(b"a", b"0")])
     database.flush()
     for number in range(1, 4):
-        database.write_in_subprocess([(b"a", b"%d" % number), (b"b%d" % number, b"")])
+        database.write_unbatched([(b"a", b"%d" % number), (b"b%d" % number, b"")])
     left = set()
     for seed in range(40):
         after = SimulatedDatabase(files.crash(Random(seed)))
@@ -103,6 +103,6 @@ def test_nothing_is_read_or_written_after_it_was_closed() -> None:
     database = SimulatedDatabase(DatabaseFiles())
     database.close()
     with pytest.raises(AssertionError):
-        database.write_in_subprocess([(b"a", b"")])
+        database.write_unbatched([(b"a", b"")])
     with pytest.raises(AssertionError):
         list(database.scan(b"a", b"b"))

@@ -197,7 +197,7 @@ class Compaction:
         self.deleted_versions += len(versions)
 
     def _finish(self, target: _Target) -> None:
-        self._database.write_in_subprocess([(COMPACTION_FINISHED, _FINISHED.pack(target.revision, self.freed_bytes))])
+        self._database.write_unbatched([(COMPACTION_FINISHED, _FINISHED.pack(target.revision, self.freed_bytes))])
         if self._hash_run is not None:
             self._hashes.append(self._hash_run.result)
             del self._hashes[:-_HASHES]

@@ -326,12 +326,12 @@ class Database:
         self.pending = {}
         self.position = position
 
-    def write_in_subprocess(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def write_unbatched(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes rows immediately, bypassing the pending batch. Used for compaction slices."""
         self._write(rows)
 
     def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """As `write_in_subprocess`, while every existing View keeps its rows."""
+        """As `write_unbatched`, while every existing View keeps its rows."""
         self.before_deletes.append(self.seeker())
         self.before_deletes = []
         self._write(rows)

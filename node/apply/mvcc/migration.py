@@ -68,10 +68,10 @@ class Migration:
                 # A restored key whose lease was gone differs from its history row.
                 if history_row is not None and versions.view.get(history_row) == stored:
                     converted[row] = stored_form(history_row, stored)
-        database.write_in_subprocess(converted.items())
+        database.write_unbatched(converted.items())
         self._position = converted[MIGRATION]
 
     def finish(self) -> None:
         """The files have been rewritten. Raises the database's error."""
-        self._database.write_in_subprocess([(MIGRATION, None)])
+        self._database.write_unbatched([(MIGRATION, None)])
         self._position = None

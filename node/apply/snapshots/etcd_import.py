@@ -72,9 +72,9 @@ class EtcdImport:
         for row, kv in self._file.rows(b"key"):
             rows += self._rows_of(row, kv, leases)
             if len(rows) >= _BATCH_ROWS:
-                database.write_in_subprocess(rows)
+                database.write_unbatched(rows)
                 rows = []
-        database.write_in_subprocess(rows)
+        database.write_unbatched(rows)
         self._row_bytes += sum(len(row) + size_of(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
         scheduled, finished = self._read_compaction()
         self._revision = max(self._revision, scheduled)
@@ -83,7 +83,7 @@ class EtcdImport:
             if self._revision >= _REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
-            database.write_in_subprocess(self._skipped(mark(scheduled, 0)))
+            database.write_unbatched(self._skipped(mark(scheduled, 0)))
         pending = database.pending
         if scheduled >= 0:
             pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)

@@ -80,7 +80,7 @@ def test_a_command_that_fails_says_why_and_ends_with_its_code(capsys):
 def test_a_command_that_lacks_a_package_names_it(capsys):
     code, out, error = said(capsys, "vacuum")
     assert (code, out) == (1, "")
-    assert error.startswith("Error: this needs the package no_such_package, which is not installed")
+    assert error.startswith("Error: the required package no_such_package is not installed")
 
 
 def test_a_name_with_a_mistake_in_it(capsys):

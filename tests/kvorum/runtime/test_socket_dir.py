@@ -51,7 +51,7 @@ def test_a_place_that_takes_none_is_passed_over(short: Path) -> None:
 
 
 def test_no_place_at_all() -> None:
-    with pytest.raises(OSError, match=r"^no directory takes .* \(/none: no such file or directory; /proc: .+\)$"):
+    with pytest.raises(OSError, match=r"^no usable directory .* \(/none: no such file or directory; /proc: .+\)$"):
         make_socket_dir([Path("/none"), Path("/proc")])
 
 

@@ -67,9 +67,9 @@ def test_defrag(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path.parent.mkdir()
     with closing(Database(str(path))) as database:
         rows = [(b"k%d" % number, random.randbytes(1000)) for number in range(2000)]
-        database.write_in_subprocess(rows)
+        database.write_unbatched(rows)
         database.flush()
-        database.write_in_subprocess((row, None) for row, _ in rows)
+        database.write_unbatched((row, None) for row, _ in rows)
         database.commit(Position(Cursor(7), 5, 0))
         database.flush()
         before = database.size_bytes

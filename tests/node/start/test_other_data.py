@@ -19,7 +19,7 @@ def change_a_value(server: Server) -> None:
     """As a faulty disk might, of a member that does not run."""
     database = Database(str(server.data_dir / "member" / "db"))
     row, kv = next(database.scan(HISTORY, HISTORY_END))
-    database.write_in_subprocess([(row, kv.replace(b"value", b"VALUE"))])
+    database.write_unbatched([(row, kv.replace(b"value", b"VALUE"))])
     database.flush()
     database.close()
 

@@ -35,7 +35,7 @@ def row(number: int) -> bytes:
 
 def test_scans_keep_their_own_bounds(database: Database) -> None:
     """Scans begun later, and ended, leave the bound of an earlier one alone."""
-    database.write_in_subprocess((row(i), b"v") for i in range(100))
+    database.write_unbatched((row(i), b"v") for i in range(100))
     for read in (database.scan, database.scan_values, database.keys):
         first = read(row(0), row(60))
         found = []
@@ -47,20 +47,20 @@ def test_scans_keep_their_own_bounds(database: Database) -> None:
 
 
 def test_a_scan_shows_the_moment_it_began(database: Database) -> None:
-    database.write_in_subprocess((row(i), b"old") for i in range(0, 20, 2))
+    database.write_unbatched((row(i), b"old") for i in range(0, 20, 2))
     database.pending[row(3)] = b"pending"
     database.pending[row(4)] = None
     scan = database.scan(row(0), row(20))
     back = database.scan_back(row(0), row(20))
     database.pending[row(5)] = b"later"
-    database.write_in_subprocess([(row(7), b"later"), (row(0), None)])
+    database.write_unbatched([(row(7), b"later"), (row(0), None)])
     expected = [row(i) for i in (0, 2, 3, 6, 8, 10, 12, 14, 16, 18)]
     assert [key for key, _ in scan] == expected
     assert [key for key, _ in back] == expected[::-1]
 
 
 def test_reads_see_the_batch_being_built(database: Database) -> None:
-    database.write_in_subprocess([(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")])
+    database.write_unbatched([(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")])
     database.pending |= {b"ka": b"one", b"kb": None, b"kc": b"three"}
     assert database.get(b"ka") == b"one"
     assert database.get(b"kb") is None
@@ -128,7 +128,7 @@ def test_a_store_of_a_later_release_is_refused_by_name(tmp_path: Path, read_only
     path = str(tmp_path / "db")
     database = Database(path)
     database.commit(Position(Cursor(1, 0, 1), 1, 0))
-    database.write_in_subprocess([(CURSOR, (database.get(CURSOR) or b"") + bytes((FORMAT + 1,)))])
+    database.write_unbatched([(CURSOR, (database.get(CURSOR) or b"") + bytes((FORMAT + 1,)))])
     database.flush()
     database.close()
     for _ in range(2):  # nothing was changed, and no lock is left
@@ -144,7 +144,7 @@ def test_what_was_flushed_is_in_a_checkpoint(tmp_path: Path, database: FailingDa
     database.commit(position)
     database.flush()
     database.checkpoint(str(tmp_path / "checkpoint"))
-    database.write_in_subprocess([(b"ka", b"later")])
+    database.write_unbatched([(b"ka", b"later")])
     copy = Database(str(tmp_path / "checkpoint"))
     assert copy.position == position
     assert copy.get(b"ka") == b"1"
@@ -158,9 +158,9 @@ def test_second_opening_is_refused(tmp_path: Path, database: FailingDatabase) ->
 
 def test_defragment_shrinks_the_files(database: FailingDatabase) -> None:
     """C10, MA18"""
-    database.write_in_subprocess((row(i), bytes(1000)) for i in range(2000))
+    database.write_unbatched((row(i), bytes(1000)) for i in range(2000))
     database.flush()
-    database.write_in_subprocess((row(i), None) for i in range(2000))
+    database.write_unbatched((row(i), None) for i in range(2000))
     database.flush()
     before = database.size_bytes
     database.defragment()
