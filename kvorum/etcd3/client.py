@@ -98,7 +98,7 @@ class MultiEndpointEtcd3Client:
             password=password,
             timeout=timeout if timeout is not None else DEFAULT_TIMEOUT_S,
         )
-        """The client that does the work: for what this one has no method for."""
+        """The underlying `kvorum.Client`, for features that this class lacks."""
         self.timeout = timeout
         self.transactions = Transactions()
         self._watches: dict[int, WatchReplies] = {}
@@ -116,7 +116,7 @@ class MultiEndpointEtcd3Client:
         return TLS(ca=ca_cert, certificate=cert_cert, key=cert_key)
 
     def close(self) -> None:
-        """End all calls and connections."""
+        """Cancel all calls and close all connections."""
         self.db.close()
 
     def __enter__(self) -> Self:
@@ -154,7 +154,7 @@ class MultiEndpointEtcd3Client:
         return self._call(api.RANGE, request)
 
     def get_response(self, key: Text, **kwargs: Any) -> rpc.RangeResponse:
-        """The API's reply to `get`."""
+        """Like `get`, but returns the raw response."""
         return self._range(key, **kwargs)
 
     def get(self, key: Text, **kwargs: Any) -> tuple[bytes, KVMetadata] | tuple[None, None]:
@@ -163,7 +163,7 @@ class MultiEndpointEtcd3Client:
         return (reply.kvs[-1].value, KVMetadata(reply.kvs[-1], reply.header)) if reply.kvs else (None, None)
 
     def get_prefix_response(self, key_prefix: Text, **kwargs: Any) -> rpc.RangeResponse:
-        """The API's reply to `get_prefix`."""
+        """Like `get_prefix`, but returns the raw response."""
         first = to_bytes(key_prefix)
         return self._range(first or b"\0", prefix_range_end(first), **kwargs)
 
@@ -179,17 +179,17 @@ class MultiEndpointEtcd3Client:
         sort_target: str | None = "key",
         **kwargs: Any,
     ) -> rpc.RangeResponse:
-        """The API's reply to `get_range`."""
+        """Like `get_range`, but returns the raw response."""
         return self._range(range_start, range_end, sort_order, sort_target, **kwargs)
 
     def get_range(self, range_start: Text, range_end: Text, **kwargs: Any) -> Iterator[tuple[bytes, KVMetadata]]:
-        """(value, metadata) of the keys from `range_start` on and before `range_end`."""
+        """(value, metadata) of the keys in [`range_start`, `range_end`)."""
         return _pairs(self.get_range_response(range_start, range_end, **kwargs))
 
     def get_all_response(
         self, sort_order: str | None = None, sort_target: str | None = "key", keys_only: bool = False, **kwargs: Any
     ) -> rpc.RangeResponse:
-        """The API's reply to `get_all`."""
+        """Like `get_all`, but returns the raw response."""
         return self._range(b"\0", b"\0", sort_order, sort_target, keys_only=keys_only, **kwargs)
 
     def get_all(self, **kwargs: Any) -> Iterator[tuple[bytes, KVMetadata]]:
@@ -202,7 +202,7 @@ class MultiEndpointEtcd3Client:
         return self._call(api.PUT, request)
 
     def put_if_not_exists(self, key: Text, value: Text, lease: object = None) -> bool:
-        """Write a key that does not exist; whether it was done."""
+        """Write a key only if it does not exist. Returns whether it was written."""
         done, _ = self.transaction(
             compare=[self.transactions.create(key) == 0],
             success=[self.transactions.put(key, value, lease=lease)],
@@ -210,7 +210,7 @@ class MultiEndpointEtcd3Client:
         return done
 
     def replace(self, key: Text, initial_value: Text, new_value: Text) -> bool:
-        """Write a key that has a certain value; whether it was done."""
+        """Compare and swap a key's value. Returns whether it was replaced."""
         done, _ = self.transaction(
             compare=[self.transactions.value(key) == initial_value],
             success=[self.transactions.put(key, new_value)],
@@ -218,7 +218,7 @@ class MultiEndpointEtcd3Client:
         return done
 
     def delete(self, key: Text, prev_kv: bool = False, return_response: bool = False) -> Any:
-        """Delete a key; whether it existed, or the API's reply."""
+        """Delete a key. Returns whether it existed, or the raw response with `return_response`."""
         reply = self._call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=to_bytes(key), prev_kv=prev_kv))
         return reply if return_response else reply.deleted >= 1
 
@@ -236,7 +236,7 @@ class MultiEndpointEtcd3Client:
         success: Sequence[Operation] | None = None,
         failure: Sequence[Operation] | None = None,
     ) -> tuple[bool, list[Any]]:
-        """(whether the comparisons held, the results): of a read a list of (value, metadata), else the API's part."""
+        """Returns (succeeded, results). A read's result is a list of (value, metadata); others are raw responses."""
         reply = self._call(api.TXN, Txn(compare, success, failure).to_request())
         results: list[Any] = [
             [(item.value, KVMetadata(item, reply.header)) for item in part.response_range.kvs]
@@ -247,7 +247,7 @@ class MultiEndpointEtcd3Client:
         return reply.succeeded, results
 
     def compact(self, revision: int, physical: bool = False) -> None:
-        """Forget the history before a revision."""
+        """Discard the history before a revision."""
         self._call(api.COMPACT, rpc.CompactionRequest(revision=revision, physical=physical))
 
     # Watches.
@@ -273,8 +273,8 @@ class MultiEndpointEtcd3Client:
         prev_kv: bool = False,
         **kwargs: Any,
     ) -> int:
-        """Have `callback` called with each `WatchResponse`, or with the error that ends the watch, in a thread of its
-        own. Gives what `cancel_watch` wants."""
+        """Call `callback`, in a dedicated thread, with each `WatchResponse` or the error that ends the watch. Returns
+        the ID for `cancel_watch`."""
         kwargs.update(
             range_end=range_end,
             start_revision=start_revision,
@@ -308,17 +308,17 @@ class MultiEndpointEtcd3Client:
                 return
 
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callable[[Any], object], **kwargs: Any) -> int:
-        """The same for all keys with a prefix."""
+        """Like `add_watch_callback`, for a prefix."""
         return self.add_watch_callback(key_prefix, callback, **_prefixed(key_prefix, kwargs))
 
     def cancel_watch(self, watch_id: int) -> None:
-        """Have a callback called no more."""
+        """Cancel a callback's watch."""
         replies = self._watches.pop(watch_id, None)
         if replies is not None:
             replies.close()
 
     def watch_response(self, key: Text, **kwargs: Any) -> tuple[Iterator[WatchResponse], Callable[[], None]]:
-        """(the responses, what ends them)."""
+        """Watch a key. Returns (response iterator, cancel function)."""
         replies = self._watch(key, kwargs)
 
         def responses() -> Iterator[WatchResponse]:
@@ -329,18 +329,18 @@ class MultiEndpointEtcd3Client:
         return responses(), replies.close
 
     def watch(self, key: Text, **kwargs: Any) -> tuple[Iterator[Event], Callable[[], None]]:
-        """(the events, what ends them)."""
+        """Watch a key. Returns (event iterator, cancel function)."""
         responses, cancel = self.watch_response(key, **kwargs)
         return response_to_event_iterator(responses), cancel
 
     def watch_prefix_response(
         self, key_prefix: Text, **kwargs: Any
     ) -> tuple[Iterator[WatchResponse], Callable[[], None]]:
-        """The same for all keys with a prefix."""
+        """Like `watch_response`, for a prefix."""
         return self.watch_response(key_prefix, **_prefixed(key_prefix, kwargs))
 
     def watch_prefix(self, key_prefix: Text, **kwargs: Any) -> tuple[Iterator[Event], Callable[[], None]]:
-        """The same for all keys with a prefix."""
+        """Like `watch`, for a prefix."""
         return self.watch(key_prefix, **_prefixed(key_prefix, kwargs))
 
     def watch_once_response(self, key: Text, timeout: float | None = None, **kwargs: Any) -> WatchResponse:
@@ -363,41 +363,41 @@ class MultiEndpointEtcd3Client:
     def watch_prefix_once_response(
         self, key_prefix: Text, timeout: float | None = None, **kwargs: Any
     ) -> WatchResponse:
-        """The same for all keys with a prefix."""
+        """Like `watch_once_response`, for a prefix."""
         return self.watch_once_response(key_prefix, timeout=timeout, **_prefixed(key_prefix, kwargs))
 
     def watch_prefix_once(self, key_prefix: Text, timeout: float | None = None, **kwargs: Any) -> Event:
-        """The same for all keys with a prefix."""
+        """Like `watch_once`, for a prefix."""
         return self.watch_once(key_prefix, timeout=timeout, **_prefixed(key_prefix, kwargs))
 
     # Leases and locks.
 
     def lease(self, ttl: int, lease_id: int | None = None) -> Lease:
-        """Make a lease, which nobody renews but its owner."""
+        """Grant a lease. It is not renewed automatically."""
         reply = self._call(api.LEASE_GRANT, rpc.LeaseGrantRequest(TTL=ttl, ID=lease_id or 0))
         return Lease(reply.ID, reply.TTL, self)
 
     def revoke_lease(self, lease_id: int) -> None:
-        """End a lease."""
+        """Revoke a lease."""
         self._call(api.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease_id))
 
     def refresh_lease(self, lease_id: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
-        """Renew a lease once; gives one reply."""
+        """Renew a lease once; yields one response."""
         with translating():
             yield self.db.keep_alive_once(lease_id)
 
     def get_lease_info(self, lease_id: int) -> rpc.LeaseTimeToLiveResponse:
-        """How long a lease has, and its keys."""
+        """A lease's remaining TTL and attached keys."""
         return self._call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=True))
 
     def lock(self, name: Text, ttl: int = 60) -> Lock:
-        """A lock in the old format; see `Lock`."""
+        """A lock in python-etcd3's format; see `Lock`."""
         return Lock(name, ttl=ttl, etcd_client=self)
 
     # The cluster.
 
     def status(self) -> Status:
-        """How the member that answers is."""
+        """The status of the responding member."""
         with translating():
             reply = self.db.call(api.STATUS, rpc.StatusRequest())
         leader = next((member for member in self.members if member.id == reply.leader), None)
@@ -413,19 +413,19 @@ class MultiEndpointEtcd3Client:
         return Member(one.ID, one.name, list(one.peerURLs), list(one.clientURLs), self)
 
     def add_member(self, urls: Sequence[str]) -> Member:
-        """Make room for a member."""
+        """Add a member with these peer URLs."""
         return self._member(self._call(api.MEMBER_ADD, rpc.MemberAddRequest(peerURLs=urls)).member)
 
     def remove_member(self, member_id: int) -> None:
-        """Take a member out for good."""
+        """Remove a member from the cluster."""
         self._call(api.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=member_id))
 
     def update_member(self, member_id: int, peer_urls: Sequence[str]) -> None:
-        """Give a member other peer URLs."""
+        """Update a member's peer URLs."""
         self._call(api.MEMBER_UPDATE, rpc.MemberUpdateRequest(ID=member_id, peerURLs=peer_urls))
 
     def defragment(self) -> None:
-        """Have a member give free space of its database back."""
+        """Defragment a member's database to reclaim disk space."""
         with translating():
             self.db.defragment(timeout=self.timeout)
 
@@ -438,22 +438,22 @@ class MultiEndpointEtcd3Client:
         return [Alarm(alarm.alarm, alarm.memberID) for alarm in self._call(api.ALARM, request).alarms]
 
     def create_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """Raise the alarm that there is no space."""
+        """Raise the NOSPACE alarm."""
         return self._alarms(rpc.AlarmRequest.ACTIVATE, member_id, rpc.NOSPACE)
 
     def list_alarms(self, member_id: int = 0, alarm_type: str = "none") -> Iterator[Alarm]:
-        """What is wrong."""
+        """The active alarms."""
         kinds = {"none": rpc.NONE, "no space": rpc.NOSPACE}
         if alarm_type not in kinds:
             raise ValueError(f"Unknown alarm type: {alarm_type}")
         return iter(self._alarms(rpc.AlarmRequest.GET, member_id, kinds[alarm_type]))
 
     def disarm_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """End the alarm that there is no space."""
+        """Disarm the NOSPACE alarm."""
         return self._alarms(rpc.AlarmRequest.DEACTIVATE, member_id, rpc.NOSPACE)
 
     def snapshot(self, file_obj: IO[bytes]) -> None:
-        """Copy a member's database into a file that is open."""
+        """Write a snapshot of a member's database to an open file."""
         with translating():
             for reply in self.db.replies(api.SNAPSHOT, rpc.SnapshotRequest(), timeout=self.timeout):
                 file_obj.write(reply.blob)
@@ -497,12 +497,12 @@ def client(
     password: str | None = None,
     grpc_options: GrpcOptions = None,
 ) -> Etcd3Client:
-    """A client of one address."""
+    """A client for a single endpoint."""
     return Etcd3Client(host, port, ca_cert, cert_key, cert_cert, timeout, user, password, grpc_options)
 
 
 def _fields(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that are set. Raises TypeError for one that is no field of the request."""
+    """The options that are set. Raises TypeError for one that is not a request field."""
     for name in options:
         if name not in request.DESCRIPTOR.fields_by_name:
             raise TypeError(f"unexpected keyword argument {name!r}")

@@ -35,7 +35,7 @@ class DeleteEvent(Event):
 
 
 def new_event(event: mvcc.Event) -> Event:
-    """The event as an object of its kind."""
+    """Wraps an event in the class for its type."""
     return DeleteEvent(event) if event.type == mvcc.Event.DELETE else PutEvent(event)
 
 

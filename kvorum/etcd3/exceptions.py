@@ -56,7 +56,7 @@ class LockNotAcquired(Etcd3Exception):
 
 
 def translated(error: exceptions.EtcdError) -> Exception:
-    """The same as python-etcd3 has it; what that has no name for stays as it is."""
+    """The equivalent python-etcd3 exception, or `error` itself if there is none."""
     if isinstance(error, exceptions.Compacted):
         return RevisionCompactedError(error.revision)
     if isinstance(error, exceptions.Unavailable):
@@ -72,7 +72,7 @@ def translated(error: exceptions.EtcdError) -> Exception:
 
 @contextmanager
 def translating() -> Iterator[None]:
-    """Errors that leave it are python-etcd3's."""
+    """Translates errors raised in the block to python-etcd3's."""
     try:
         yield
     except exceptions.EtcdError as error:

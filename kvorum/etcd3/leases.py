@@ -23,24 +23,24 @@ class Lease:
         return self.etcd_client.get_lease_info(self.id)
 
     def revoke(self) -> None:
-        """End it now."""
+        """Revoke the lease."""
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[rpc.LeaseKeepAliveResponse]:
-        """Renew it once."""
+        """Renew the lease once."""
         return list(self.etcd_client.refresh_lease(self.id))
 
     @property
     def remaining_ttl(self) -> int:
-        """Seconds that are left; -1 when it is gone."""
+        """The remaining TTL in seconds; -1 if the lease no longer exists."""
         return self._get_lease_info().TTL
 
     @property
     def granted_ttl(self) -> int:
-        """Seconds that a renewal gives."""
+        """The granted TTL in seconds."""
         return self._get_lease_info().grantedTTL
 
     @property
     def keys(self) -> list[bytes]:
-        """What ends with it."""
+        """The attached keys."""
         return list(self._get_lease_info().keys)

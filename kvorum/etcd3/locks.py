@@ -38,7 +38,7 @@ class Lock:
         self.uuid = uuid.uuid1().bytes
 
     def acquire(self, timeout: float | None = ENTER_TIMEOUT_S) -> bool:
-        """Wait for it so many seconds, or for ever; whether it is held now."""
+        """Wait up to `timeout` seconds, or indefinitely with None. Returns whether the lock was acquired."""
         client = self.etcd_client
         give_up_at = None if timeout is None else time.monotonic() + timeout
         lease = client.lease(self.ttl)
@@ -74,7 +74,7 @@ class Lock:
                     lease.revoke()
 
     def release(self) -> bool:
-        """Give it up; whether it was still held."""
+        """Release the lock. Returns whether it was still held."""
         client = self.etcd_client
         released, _ = client.transaction(
             compare=[client.transactions.value(self.key) == self.uuid],
@@ -84,13 +84,13 @@ class Lock:
         return released
 
     def refresh(self) -> list[rpc.LeaseKeepAliveResponse]:
-        """Give it its whole time again. Raises ValueError when it was never acquired."""
+        """Renew the lock's lease. Raises ValueError if the lock was never acquired."""
         if self.lease is None:
             raise ValueError("No lease associated with this lock - have you acquired the lock yet?")
         return self.lease.refresh()
 
     def is_acquired(self) -> bool:
-        """Whether it is held, as the server says."""
+        """Query the server for whether this object holds the lock."""
         value, _ = self.etcd_client.get(self.key)
         return bool(value == self.uuid)
 

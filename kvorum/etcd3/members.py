@@ -31,14 +31,14 @@ class Member:
         return f"Member {self.id}: peer urls: {self.peer_urls}, client urls: {self.client_urls}"
 
     def remove(self) -> None:
-        """Take it out for good."""
+        """Remove the member from the cluster."""
         self._etcd_client.remove_member(self.id)
 
     def update(self, peer_urls: Sequence[str]) -> None:
-        """Give it other peer URLs."""
+        """Update the member's peer URLs."""
         self._etcd_client.update_member(self.id, peer_urls)
 
     @property
     def active_alarms(self) -> Iterator[Alarm]:
-        """What is wrong with it."""
+        """The member's active alarms."""
         return self._etcd_client.list_alarms(member_id=self.id)

@@ -36,7 +36,7 @@ class BaseCompare:
     __hash__ = None  # type: ignore[assignment]
 
     def build_message(self) -> rpc.Compare:
-        """As the API has it. Raises ValueError without a comparison."""
+        """Build the protobuf message. Raises ValueError without a comparison."""
         if self.op is None:
             raise ValueError("op must be one of =, !=, < or >")
         message = rpc.Compare(key=to_bytes(self.key), result=self.op)
@@ -46,7 +46,7 @@ class BaseCompare:
         return message
 
     def build_compare(self, compare: rpc.Compare) -> None:
-        """Say what is compared with what."""
+        """Set the comparison's target and value."""
         raise NotImplementedError
 
     @property
@@ -96,7 +96,7 @@ class Put:
         self.prev_kv = prev_kv
 
     def to_message(self) -> rpc.RequestOp:
-        """As the API has it."""
+        """Build the protobuf message."""
         put = rpc.PutRequest(
             key=to_bytes(self.key), value=to_bytes(self.value), lease=lease_to_id(self.lease), prev_kv=self.prev_kv
         )
@@ -111,7 +111,7 @@ class Get:
         self.range_end = range_end
 
     def to_message(self) -> rpc.RequestOp:
-        """As the API has it."""
+        """Build the protobuf message."""
         get = rpc.RangeRequest(key=to_bytes(self.key), range_end=to_bytes(self.range_end or b""))
         return rpc.RequestOp(request_range=get)
 
@@ -125,7 +125,7 @@ class Delete:
         self.prev_kv = prev_kv
 
     def to_message(self) -> rpc.RequestOp:
-        """As the API has it."""
+        """Build the protobuf message."""
         delete = rpc.DeleteRangeRequest(
             key=to_bytes(self.key), range_end=to_bytes(self.range_end or b""), prev_kv=self.prev_kv
         )
@@ -146,7 +146,7 @@ class Txn:
         self.failure = failure
 
     def to_request(self) -> rpc.TxnRequest:
-        """As the API has it."""
+        """Build the protobuf request."""
         return rpc.TxnRequest(
             compare=[compare.build_message() for compare in self.compare],
             success=[operation.to_message() for operation in self.success or ()],
@@ -154,7 +154,7 @@ class Txn:
         )
 
     def to_message(self) -> rpc.RequestOp:
-        """As the API has it."""
+        """Build the protobuf message."""
         return rpc.RequestOp(request_txn=self.to_request())
 
 

@@ -31,9 +31,9 @@ _TLS13: Final = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "
 
 
 def openssl_ciphers(names: Sequence[str]) -> tuple[str, ...]:
-    """OpenSSL's names for TLS 1.2 suites. Those of TLS 1.3 are always on and need none.
+    """OpenSSL's names for TLS 1.2 cipher suites. TLS 1.3 suites are always enabled and are omitted.
 
-    Raises ValueError for a name that is not known.
+    Raises ValueError for an unknown name.
     """
     for name in names:
         if name not in _OPENSSL and name not in _TLS13:

@@ -15,7 +15,7 @@ TEMPORARY_REDIRECT: Final = 307
 
 _HTML: Final = (b"Content-Type", b"text/html; charset=utf-8")
 _KEPT: Final = "/%:@!$&'()*+,;=-._~?"
-"""What a path and a query may hold without being escaped."""
+"""Characters that need no escaping in a path or query."""
 
 
 class Redirect(NamedTuple):
@@ -27,9 +27,9 @@ class Redirect(NamedTuple):
 
 
 def redirect(method: str, target: str, subtrees: Collection[str] = ()) -> Redirect | None:
-    """The reply to a request for a path that is not clean, or that is one of `subtrees` (`/v3`) without its last slash.
+    """The redirect for a non-canonical path, or for one of `subtrees` (`/v3`) without its trailing slash; else None.
 
-    None: the path is as it should be. `target` is that of the request, or an absolute URL, with octets as characters.
+    `target` is the request target or an absolute URL, decoded as Latin-1.
     """
     path, _, query = target.partition("?")
     if not path.startswith("/"):
@@ -37,7 +37,7 @@ def redirect(method: str, target: str, subtrees: Collection[str] = ()) -> Redire
             return None
         try:
             path = urlsplit(path).path
-        except ValueError:  # such as an unfinished IPv6 host: there is no such page
+        except ValueError:  # such as an unterminated IPv6 host, which matches no route
             return None
     if method == "CONNECT" or ("//" not in path and "/." not in path and path and path not in subtrees):
         return None
@@ -50,13 +50,13 @@ def redirect(method: str, target: str, subtrees: Collection[str] = ()) -> Redire
     to = (b"Location", location.encode())
     if method not in ("GET", "HEAD"):
         return Redirect(TEMPORARY_REDIRECT, (to,), b"")
-    from html import escape  # with it come all names of HTML's characters, and few members ever need one
+    from html import escape  # loads the HTML entity table, which few members need
 
     body = f'<a href="{escape(location)}">Temporary Redirect</a>.\n\n'
     return Redirect(TEMPORARY_REDIRECT, (_HTML, to), body.encode())
 
 
 def clean(path: str) -> str:
-    """The path without empty, `.` and `..` segments; a slash at its end stays."""
+    """The path without empty, `.` and `..` segments; a trailing slash is preserved."""
     cleaned = posixpath.normpath("/" + path.lstrip("/"))
     return cleaned + "/" if path.endswith("/") and cleaned != "/" else cleaned

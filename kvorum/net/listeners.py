@@ -48,8 +48,8 @@ def _bind(host: str, port: int, reuse_port: bool) -> socket.socket:
 
 
 def bind_unix(path: str) -> socket.socket:
-    """The same at a path. A socket file that is there already is taken over, as the reference does: nobody knows
-    whether it is in use. Raises ListenFailed."""
+    """A bound, non-blocking Unix socket. As in etcd, an existing socket file is replaced even if it may be in use.
+    Raises ListenFailed."""
     file = Path(path)
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -69,7 +69,7 @@ def unmapped(host: str) -> str:
 
 
 def address_text(name: object) -> str:
-    """A socket's address as logs have it: `host:port`, or the path of a unix socket, most often empty."""
+    """Formats a socket address for logs: `host:port`, or a Unix socket's path, which is usually empty."""
     if isinstance(name, tuple):
         host, port = unmapped(name[0]), name[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -77,10 +77,10 @@ def address_text(name: object) -> str:
 
 
 def tcp_place(host: str, port: int) -> str:
-    """How messages name where a TCP socket listens."""
+    """Formats a TCP listen address for messages."""
     return f"tcp [{host}]:{port}" if ":" in host else f"tcp {host}:{port}"
 
 
 def listen_failed(place: str, error: OSError) -> ListenFailed:
-    """Why nobody can listen there."""
+    """The error for a failure to listen on `place`."""
     return ListenFailed(f"listen {place}: bind: {(error.strerror or str(error)).lower()}")

@@ -8,7 +8,7 @@ from typing import Final
 from kvorum.wire.log import Log
 
 PATIENCE_S: Final = 30.0
-"""By default, for all names together, counted from the first that is asked for."""
+"""The default timeout for all lookups together, measured from the first."""
 
 RETRY_S: Final = 1.0
 
@@ -43,7 +43,7 @@ class Resolver:
         self._until_s: float | None = None
 
     def __call__(self, host: str) -> str:
-        """Raises ResolveFailed when patience is at its end."""
+        """Resolves a host. Raises ResolveFailed after the timeout."""
         if self._until_s is None:
             self._until_s = self._now() + self._patience_s
         while host not in self._addresses:
@@ -64,5 +64,5 @@ def _lookup(host: str) -> list[str]:
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except UnicodeError:
-        raise OSError(0, "no such host") from None  # not a name that could be asked for
+        raise OSError(0, "no such host") from None  # not a valid DNS name
     return [str(address[0]) for *_, address in found]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 YEARS_MAX: Final = 1000
-"""Validity that is asked for beyond this would end after the last date there is."""
+"""The maximum validity, which keeps the expiry date representable."""
 
 
 class CertificateFailed(Exception):
@@ -24,7 +24,7 @@ class CertificateFailed(Exception):
 
 
 def provide_certificate(cert_file: str, key_file: str, urls: Sequence[Url], years: int, log: Logger) -> None:
-    """See that the two files are there: if not, make them, for the hosts of the secure listeners among `urls`. Raises
+    """Creates the certificate and key, if missing, for the hosts of the TLS listeners in `urls`. Raises
     CertificateFailed."""
     if Path(cert_file).exists() and Path(key_file).exists():
         return
@@ -42,7 +42,7 @@ def provide_certificate(cert_file: str, key_file: str, urls: Sequence[Url], year
 
 
 def write_certificate(cert_file: str, key_file: str, hosts: Sequence[str], validity_years: int) -> None:
-    """Write a key (EC P-256) and a certificate signed with it (PEM), valid from now on for the hosts and addresses."""
+    """Writes an EC P-256 key and a self-signed PEM certificate for the hosts and addresses, valid from now."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

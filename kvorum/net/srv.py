@@ -11,10 +11,10 @@ from dns.resolver import NXDOMAIN, NoAnswer, Resolver
 from kvorum.net.resolver import ResolveFailed
 
 LIFETIME_S = 5.0
-"""For all attempts at one name."""
+"""The timeout for resolving one name, including retries."""
 
 NAME_MAX_BYTES = 255
-"""Of labels and their lengths (RFC 1035, section 2.3.4)."""
+"""Includes the labels' length octets (RFC 1035, section 2.3.4)."""
 
 
 class SrvRecord(NamedTuple):
@@ -31,10 +31,8 @@ Services = Callable[[str], Sequence[SrvRecord]]
 
 
 def client_services(domain: str, suffix: str, services: Services) -> list[tuple[str, SrvRecord]]:
-    """(scheme, record) of what serves clients at a domain: first the records of `_etcd-client-ssl._tcp`, which speak
-    TLS, then those of `_etcd-client._tcp`. `suffix` is what --discovery-srv-name appends to both names. Raises
-    ResolveFailed if the domain has neither.
-    """
+    """(scheme, record) for a domain's client endpoints: first `_etcd-client-ssl._tcp` (TLS), then `_etcd-client._tcp`.
+    --discovery-srv-name appends `suffix` to both names. Raises ResolveFailed if the domain has neither."""
     ending = f"-{suffix}" if suffix else ""
     found: list[tuple[str, SrvRecord]] = []
     failures: list[str] = []
@@ -44,7 +42,7 @@ def client_services(domain: str, suffix: str, services: Services) -> list[tuple[
         except ResolveFailed as error:
             failures.append(str(error))
             continue
-        # A target "." means: the service is decidedly not available at this domain (RFC 2782).
+        # The target "." marks the service as unavailable in this domain (RFC 2782).
         found += [(scheme, record) for record in records if record.target != "."]
     if len(failures) == 2:
         raise ResolveFailed(f"dns lookup errors: {' and '.join(failures)}")
@@ -52,10 +50,9 @@ def client_services(domain: str, suffix: str, services: Services) -> list[tuple[
 
 
 def srv_records(name: str, resolver: Resolver | None = None) -> list[SrvRecord]:
-    """All records of a name, the most preferred first. Raises ResolveFailed.
+    """All SRV records of a name, the most preferred first. Raises ResolveFailed.
 
-    A name that does not end in a dot may be one below a domain of the resolver's search list: in Kubernetes
-    `etcd.default.svc` is.
+    A name without a trailing dot, such as `etcd.default.svc` in Kubernetes, also uses the resolver's search list.
     """
     try:
         resolver = resolver or Resolver()
@@ -80,9 +77,9 @@ def srv_records(name: str, resolver: Resolver | None = None) -> list[SrvRecord]:
 
 
 def _candidates(name: Name, resolver: Resolver) -> list[Name]:
-    """The absolute names that a name may mean, in the order to ask for them (resolv.conf(5), "search" and "ndots").
+    """The absolute names to query, in order (resolv.conf(5), "search" and "ndots").
 
-    The library has this too, but gives up at the first of them that exists without such records.
+    The library's own search stops at the first name that exists without SRV records.
     """
     if name.is_absolute():
         return [name]

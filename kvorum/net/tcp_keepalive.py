@@ -10,11 +10,11 @@ from typing import Final, Protocol
 from kvorum.runtime.platforms import keepalive_options
 
 PROBE_S: Final = 30
-"""Silence before the first probe, and between probes."""
+"""The idle time before the first probe, and the interval between probes."""
 
 GONE_S: Final = 120
-"""Silence after which the other end is gone: several probes may be lost before. Also how long a living client may leave
-its socket unread when the kernel holds data for it; then it has to connect again, so this must not be short."""
+"""The time after which an unresponsive peer is dropped, allowing for several lost probes. It also disconnects a live
+client that leaves pending data unread for this long, so it must not be short."""
 
 TCP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 _OPTIONS: Final = keepalive_options(PROBE_S, GONE_S)
@@ -30,7 +30,7 @@ class Socket(Protocol):
 
 
 def keep_alive(sock: Socket) -> None:
-    """Have the kernel end the connection when its other end is gone. Unix sockets always know."""
+    """Makes the kernel close the connection if the peer vanishes. Unix sockets do not need it."""
     if sock.family not in TCP_FAMILIES:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

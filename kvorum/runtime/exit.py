@@ -19,7 +19,7 @@ class StartFailed(Exception):
 
 
 def missing(package: str) -> str:
-    """What to say when a command lacks a package. pip leaves out those that have no build for a Python so new."""
+    """The error message for a missing package. pip omits packages that have no build for a very new Python."""
     if not is_linux():
         return "this command requires Linux"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -27,7 +27,7 @@ def missing(package: str) -> str:
 
 
 def die_by(number: int) -> None:
-    """End this process by that signal, as whoever sent it expects. Returns as pid 1, which no signal ends (S49)."""
+    """Kills this process with the signal, as its sender expects. Returns in pid 1, which ignores it (S49)."""
     if os.getpid() != 1:
         sys.stderr.flush()
         signal.signal(number, signal.SIG_DFL)

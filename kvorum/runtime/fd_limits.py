@@ -13,26 +13,26 @@ WARN_AGAIN_S: Final = 60.0
 
 
 def raise_fd_limit() -> int:
-    """Take all the file descriptors that this process may have; gives their number. Children inherit it."""
+    """Raises the file descriptor limit to the maximum and returns it. Children inherit it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except ValueError:  # the hard limit was given when the system allowed more (fs.nr_open)
+        except ValueError:  # fs.nr_open was lowered after the hard limit was set
             hard = soft
     return hard if hard != resource.RLIM_INFINITY else 1 << 20
 
 
 def fds_in_use() -> int:
-    """How many this process has. Linux tells since 6.2; before, this is the lowest number that is free, which is as
-    good while their number grows."""
-    with suppress(FileNotFoundError):  # not everybody has /proc
+    """The number of open descriptors. Before Linux 6.2, this is the lowest free descriptor, which is equivalent while
+    the number grows."""
+    with suppress(FileNotFoundError):  # /proc may not be mounted
         told = Path("/proc/self/fd").stat().st_size
         if told:
             return told
     try:
         lowest = os.open("/", os.O_PATH | os.O_CLOEXEC)
-    except OSError:  # there is none left
+    except OSError:  # no descriptor is free
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     os.close(lowest)
     return lowest
@@ -47,7 +47,7 @@ class FdMonitor:
         self._due_s = 0.0
 
     def look(self, now_s: float) -> None:
-        """Called about once a second; `now_s` is time.monotonic(). Costs 15 us, and a line a minute at most."""
+        """Call about once a second with time.monotonic(). Takes 15 us, and logs at most once a minute."""
         if now_s < self._due_s:
             return
         used, limit = self._in_use(), resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -12,9 +12,9 @@ from types import ModuleType
 from typing import Any, Final
 
 UNUSED: Final = (
-    "google.protobuf.internal.python_message",  # for where protobuf's part in C is missing
-    "inspect",  # asyncio asks it what a few functions are
-    "bz2",  # for archives, which nobody makes here
+    "google.protobuf.internal.python_message",  # the fallback for protobuf's C extension
+    "inspect",  # asyncio uses it to classify a few functions
+    "bz2",  # only needed for archives
     "lzma",
 )
 
@@ -26,7 +26,7 @@ class LazyModule(ModuleType):
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
-            raise AttributeError(name)  # what is asked of any module when it is imported
+            raise AttributeError(name)  # the import system probes every module for these
         with _loading:
             if sys.modules.get(self.__name__) is self:
                 del sys.modules[self.__name__]
@@ -34,6 +34,6 @@ class LazyModule(ModuleType):
 
 
 def defer_unused_imports() -> None:
-    """To be called before anything imports them."""
+    """Installs the lazy modules. Call it before anything imports them."""
     for name in UNUSED:
         sys.modules.setdefault(name, LazyModule(name))

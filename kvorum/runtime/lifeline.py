@@ -33,12 +33,12 @@ class ControlMessage(IntEnum):
 
 
 def encode(word: ControlMessage, text: str = "") -> bytes:
-    """A message's bytes; a long text is cut."""
+    """Encodes a control message, truncating long text."""
     return bytes((word,)) + text.encode("utf-8", "backslashreplace")[:TEXT_MAX_BYTES]
 
 
 def decode(packet: bytes) -> tuple[ControlMessage, str]:
-    """The message of a packet that is not empty."""
+    """Decodes a non-empty packet."""
     return ControlMessage(packet[0]), packet[1:].decode("utf-8", "replace")
 
 
@@ -64,7 +64,7 @@ class Lifeline:
         return self._fd
 
     def beat(self, now_s: float) -> None:
-        """Say that the loop turns; `now_s` is time.monotonic(). Cheap: sends once per interval."""
+        """Sends a heartbeat, at most once per interval; `now_s` is time.monotonic()."""
         if now_s >= self._next_beat_s:
             self._next_beat_s = now_s + self._beat_interval_s
             if not self._flush():
@@ -72,12 +72,12 @@ class Lifeline:
             self._write(b".")
 
     def ready(self) -> None:
-        """Say, once, that this process serves."""
+        """Reports, once, that this process is ready to serve."""
         self._send(ControlMessage.READY)
 
     @contextmanager
     def long_operation(self, name: str) -> Iterator[None]:
-        """Silence is allowed inside; `name` is for the log."""
+        """Allows missed heartbeats within the block; `name` is for the log."""
         self._send(ControlMessage.LONG_BEGIN, name)
         try:
             yield
@@ -85,7 +85,7 @@ class Lifeline:
             self._send(ControlMessage.LONG_END)
 
     def failed(self, text: str) -> None:
-        """Say why this process is about to end itself: the member begins a new generation."""
+        """Reports why this process is about to exit; the member starts a new generation."""
         self._send(ControlMessage.FAILED, text)
 
     def give_up(self, text: str) -> None:
@@ -93,17 +93,17 @@ class Lifeline:
         self._send(ControlMessage.FATAL, text)
 
     def finished(self, text: str) -> None:
-        """Say that the work is over. The member's is when it was removed from the cluster: all stop in order, exit code
-        0. So is that of a process which only had to find something out, and `text` is what it found."""
+        """Reports that the work is complete. For a member removed from the cluster, all processes stop gracefully with
+        exit code 0. A one-shot process passes its result as `text`."""
         self._send(ControlMessage.FINISHED, text)
 
     def restart(self, text: str) -> None:
-        """Ask for a new generation, which is no failure: a snapshot is to be installed. This one is ended soon after;
-        until then this process must do nothing that its successor could not know of."""
+        """Requests a new generation to install a snapshot, which is not a failure. Until it is stopped, this process
+        must do nothing that its successor could not know of."""
         self._send(ControlMessage.RESTART, text)
 
     def stop_requested(self) -> bool:
-        """Whether the supervisor has said stop, or is gone."""
+        """Whether the supervisor has requested a stop or has exited."""
         while not self._stop:
             try:
                 packet = os.read(self._fd, 64)
@@ -135,12 +135,12 @@ class Lifeline:
         except BlockingIOError:
             return False
         except ConnectionError:
-            return True  # the supervisor is gone, and so is this process in a moment
+            return True  # the supervisor has exited, so this process is about to be killed
         return True
 
 
 def inherit(fd: int) -> int:
-    """While a child process is being spawned: let it have `fd`, under the same number."""
+    """During a spawn: lets the child inherit `fd` under the same number."""
     from multiprocess.context import get_spawning_popen
 
     popen = get_spawning_popen()
@@ -151,15 +151,15 @@ def inherit(fd: int) -> int:
 
 
 def tie_to_parent(parent_pid: int, title: str) -> None:
-    """First thing in a child: die when the supervisor dies (prctl(2) PR_SET_PDEATHSIG), obey only its word.
+    """Call first in a child: it then dies with the supervisor (PR_SET_PDEATHSIG) and stops only on its request.
 
-    `title` is the process's name in the system's lists, of which 15 bytes are kept. SIGINT and SIGTERM, blocked while
-    the child was spawned, are ignored from here on: a Ctrl-C reaches every process of the terminal.
+    `title` is the process name, truncated to 15 bytes. SIGINT and SIGTERM, blocked during the spawn, are ignored from
+    here on, because Ctrl-C reaches every process of the terminal.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl PR_SET_PDEATHSIG")
-    if os.getppid() != parent_pid:  # it died before the line above
+    if os.getppid() != parent_pid:  # the parent died before the prctl call
         os.kill(os.getpid(), signal.SIGKILL)
     libc.prctl(_PR_SET_NAME, ctypes.c_char_p(title.encode()[:15]), 0, 0, 0)
     for number in (signal.SIGINT, signal.SIGTERM):

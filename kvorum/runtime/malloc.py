@@ -19,10 +19,10 @@ TRIM_INTERVAL_S: Final = 10.0
 
 @cache
 def keep_large_buffers() -> None:
-    """Reuses buffers of up to 32 MiB instead of mapping each afresh (mallopt(3)). Call it after any fork.
+    """Reuses buffers of up to 32 MiB instead of mapping each one (mallopt(3)). Call it after any fork.
 
-    glibc maps what is above 128 KiB, and the kernel clears every page of it: for an event to 1,000 watchers of one
-    stream, a third of a microsecond for each. Other C libraries have no mallopt, and nothing is changed there.
+    glibc uses mmap above 128 KiB, and the kernel zeroes every page: a third of a microsecond per watcher for an event
+    to 1,000 watchers of one stream. This has no effect on C libraries without mallopt.
     """
     library = ctypes.CDLL(None)
     mallopt = getattr(library, "mallopt", None)

@@ -11,15 +11,15 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 T = TypeVar("T")
 
 SWITCH_INTERVAL_S: Final = 0.0002
-"""How long the thread may keep the interpreter's lock while the loop waits for it. Python's 5 ms would be the delay of
-every turn of the loop for as long as the thread works."""
+"""How long the thread may hold the GIL while the event loop waits. Python's default would delay every loop iteration by
+5 ms while the thread is busy."""
 
 
 class RunInThread(Protocol):
     """Runs `work` in a thread, then calls `done` with its result in the event loop."""
 
     def __call__(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """`work` must not touch what the loop changes. What it raises ends the process, as in the loop itself."""
+        """`work` must not touch state that the loop changes. An exception in it is fatal, as in the loop itself."""
 
 
 class SideThread:
@@ -34,18 +34,18 @@ class SideThread:
         self._closed = False
 
     def run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """See RunAside. After `close` nothing is run: those who asked have no connection any more."""
+        """See RunInThread. Does nothing after `close`, when the requesting clients are disconnected."""
         if self._closed:
             return
         if self._executor is None:
             sys.setswitchinterval(SWITCH_INTERVAL_S)
             self._executor = ThreadPoolExecutor(1, "side")
-        # Not loop.run_in_executor: its pair of futures is a reference cycle that holds the result, 200 KiB for a page
-        # of metrics, and fronts run without the collector of cycles.
+        # Not loop.run_in_executor: its two futures form a reference cycle that holds the result (200 KiB for a metrics
+        # scrape), and fronts run without the cyclic garbage collector.
         self._executor.submit(self._run, work, done)
 
     def close(self) -> None:
-        """Drops what has not begun and waits for what has, so that nothing calls a loop that is closed."""
+        """Cancels queued work and waits for running work, so that nothing calls a closed loop."""
         self._closed = True
         if self._executor is not None:
             self._executor.shutdown(cancel_futures=True)

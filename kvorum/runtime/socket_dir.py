@@ -18,7 +18,7 @@ SOCKET_PATH_MAX_BYTES: Final = 107
 """sun_path of unix(7) without its final NUL."""
 
 SOCKET_NAME_MAX_BYTES: Final = 24
-"""What the names of the sockets in it may have."""
+"""The maximum length of a socket name in the directory."""
 
 PREFIX: Final = "kvorum-"
 
@@ -32,17 +32,17 @@ class SocketDir(NamedTuple):
 
     @property
     def inherited_fds(self) -> tuple[int, ...]:
-        """What a child must inherit, under the same number, for `address` to mean this directory to it."""
+        """The descriptors that a child must inherit, with the same numbers, to resolve `address`."""
         return () if self.address == str(self.path) else (self.fd,)
 
     def remove(self) -> None:
-        """Remove it with all that it holds; what cannot be removed stays."""
+        """Removes the directory and its contents, ignoring errors."""
         os.close(self.fd)
         shutil.rmtree(self.path, ignore_errors=True)
 
 
 def make_socket_dir(places: Iterable[Path]) -> SocketDir:
-    """A new directory, 0700, in the first of `places` that takes sockets. Raises OSError, which says why none does."""
+    """Creates a 0700 directory in the first of `places` that supports sockets. Raises OSError with the reasons."""
     refusals: list[str] = []
     for place in places:
         try:
@@ -53,7 +53,7 @@ def make_socket_dir(places: Iterable[Path]) -> SocketDir:
 
 
 def shared_places(environ: Mapping[str, str]) -> list[Path]:
-    """The system's directories for temporary files, without those in which another user could replace ours."""
+    """The system's temporary directories, except those where another user could replace the socket directory."""
     places = [Path(name) for name in (environ.get("TMPDIR"), "/tmp", "/var/tmp", "/dev/shm") if name]
     return [place for place in places if _is_safe(place)]
 
@@ -75,7 +75,7 @@ def _make(place: Path) -> SocketDir:
     except OSError:
         path.rmdir()
         raise
-    with suppress(OSError):  # what cleans up old temporary files leaves locked ones alone; not all disks have locks
+    with suppress(OSError):  # temporary file cleaners skip locked directories; some file systems lack locks
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     is_short = len(os.fsencode(path)) + 1 + SOCKET_NAME_MAX_BYTES <= SOCKET_PATH_MAX_BYTES
     made = SocketDir(path, str(path) if is_short else f"/proc/self/fd/{fd}", fd)
@@ -88,7 +88,7 @@ def _make(place: Path) -> SocketDir:
 
 
 def _try_socket(path: str) -> None:
-    """Not every file system has sockets."""
+    """Checks that the file system supports sockets."""
     with socket.socket(socket.AF_UNIX) as sock:
         sock.bind(path)
     Path(path).unlink()

@@ -45,8 +45,8 @@ class _Popen(popen_spawn_posix.Popen):
         return fd
 
     def _launch(self, process_obj: "BaseProcess") -> None:
-        # The library would also have the child enter the parent's working directory. It is there already, and that may
-        # be one that is gone, or that its user may not enter.
+        # The library would also make the child chdir to the parent's working directory. The child inherits it anyway,
+        # and it may be deleted or inaccessible.
         preparation = {"sys_path": sys.path, "sys_argv": sys.argv}
         pickled = io.BytesIO()
         context.set_spawning_popen(self)
@@ -71,7 +71,7 @@ class _Popen(popen_spawn_posix.Popen):
             with open(parent_w, "wb", closefd=False) as pipe:
                 pipe.write(pickled.getbuffer())
         except BrokenPipeError:
-            return  # it died already; its sentinel tells
+            return  # the child has already exited, which its sentinel reports
 
 
 def _close_fds(*fds: int) -> None:

@@ -7,7 +7,7 @@ from kvorum.telemetry.log import Logger
 
 
 def notify_ready(environ: Mapping[str, str], log: Logger) -> None:
-    """Send READY=1 to $NOTIFY_SOCKET; without that variable do nothing. A failure is logged and that is all."""
+    """Sends READY=1 to $NOTIFY_SOCKET, if set. A failure is only logged."""
     if not environ.get("NOTIFY_SOCKET"):
         return
     log.info("notifying init daemon")
@@ -20,7 +20,7 @@ def notify_ready(environ: Mapping[str, str], log: Logger) -> None:
 
 
 def notify_stopping(environ: Mapping[str, str], log: Logger) -> None:
-    """The same with STOPPING=1."""
+    """Like `notify_ready`, with STOPPING=1."""
     if environ.get("NOTIFY_SOCKET"):
         try:
             _notify(environ["NOTIFY_SOCKET"], b"STOPPING=1")

@@ -38,7 +38,7 @@ class LogFormat(StrEnum):
 
 
 LEVELS: Final = {**{level.name.lower(): level for level in Level}, "warning": Level.WARN, "": Level.INFO}
-"""By the names that --log-level takes."""
+"""Keyed by --log-level value."""
 
 DEFAULT, STDERR, STDOUT, JOURNAL = "default", "stderr", "stdout", "systemd/journal"
 """Names of outputs that are not files; `default` is standard error."""
@@ -52,7 +52,7 @@ class LogSettings:
     format: LogFormat = LogFormat.JSON
     outputs: tuple[str, ...] = (DEFAULT,)
     rotation: Rotation | None = None
-    """Of all outputs that are files; None: they grow for ever, or others put them aside."""
+    """Applies to all file outputs. With None, files grow unless rotated externally."""
 
 
 _JOURNAL_SOCKET: Final = "/run/systemd/journal/socket"
@@ -116,11 +116,11 @@ class Logger:
             self._write(Level.ERROR, msg, fields, sys._getframe(1))
 
     def fatal(self, msg: str, **fields: object) -> None:
-        """Write the member's last word; the caller ends the process."""
+        """Logs the member's final message; the caller exits."""
         self._write(Level.FATAL, msg, fields, sys._getframe(1))
 
     def log(self, level: Level, msg: str, **fields: object) -> None:
-        """Write at a level that is known only when the member runs."""
+        """Logs at a level chosen at run time."""
         if self.level <= level:
             self._write(level, msg, fields, sys._getframe(1))
 
@@ -155,14 +155,14 @@ def _second_texts(second: int) -> tuple[str, str]:
 
 
 def _field(value: object) -> object:
-    """What orjson does not know becomes its text: an exception, a URL, an int beyond 64 bits."""
+    """Converts values that orjson cannot serialize to text: exceptions, URLs, ints beyond 64 bits."""
     return str(value)
 
 
 def _fields_json(value: dict[str, object]) -> bytes:
     try:
         return orjson.dumps(value, default=_field, option=orjson.OPT_NON_STR_KEYS)
-    except orjson.JSONEncodeError:  # a string that is not UTF-8, or too large an int, somewhere inside
+    except orjson.JSONEncodeError:  # a nested value is invalid UTF-8 or too large an int
         texts = {key: repr(item).encode("utf-8", "backslashreplace").decode() for key, item in value.items()}
         return orjson.dumps(texts)
 
@@ -173,7 +173,7 @@ def _json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, o
 
 
 def _free_key(key: str) -> str:
-    """Fields are given as Python names; keys of the log have hyphens."""
+    """Converts a Python field name to a hyphenated log key."""
     return key.replace("_", "-")
 
 
@@ -203,13 +203,13 @@ def _file_sink(fd: int) -> Sink:
             while line:
                 line = line[os.write(fd, line) :]
         except OSError:
-            return  # nowhere is left to say it
+            return  # a logging failure cannot be logged
 
     return write
 
 
 def _journal_sink(path: str) -> Sink:
-    """The journal's native protocol: one datagram per line; a value with its length may hold any byte."""
+    """A sink for journald's native protocol: one datagram per line, with binary-safe, length-prefixed values."""
     journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
     try:
         journal.connect(path)

@@ -22,10 +22,10 @@ DAY_S: Final = 86_400
 
 LOCK_TRIES: Final = 100
 LOCK_PAUSE_S: Final = 0.0001
-"""How often and at which distance a taken lock is tried: it is held for less than one such pause."""
+"""The retry count and interval for a contended lock, which is held for less than one interval."""
 
 FOLLOW_TRIES: Final = 10
-"""How many files in a row may be put aside before a line is simply written."""
+"""The number of consecutive rotations to follow before a line is written regardless."""
 
 COMPRESSED: Final = ".gz"
 _COPY_BYTES: Final = 1 << 18
@@ -39,15 +39,15 @@ class Rotation:
 
     max_size_bytes: int = 100 * MEGABYTE
     max_age_s: int = 0
-    """Counted from when it was put aside."""
+    """Measured from the time of rotation."""
     max_backups: int = 0
     local_time: bool = False
-    """Names say the time of this machine's zone, not UTC."""
+    """Use local time instead of UTC in file names."""
     compress: bool = False
 
     @property
     def cleans(self) -> bool:
-        """Whether files that were put aside need anything."""
+        """Whether rotated files need deletion or compression."""
         return self.compress or self.max_backups > 0 or self.max_age_s > 0
 
 
@@ -87,13 +87,13 @@ class RotatingFile:
         self._rotation = rotation
         self._now = now
         self._aside = aside or _in_thread
-        self._mine = threading.RLock()  # threads of one process share a file's lock, and would all have it
+        self._mine = threading.RLock()  # a file lock does not exclude threads of the same process
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._fd = _open(self._path, 0o644)
         self._clean()
 
     def write(self, line: bytes) -> None:
-        """Append a line, in the next file if this one would grow too large by it."""
+        """Appends a line, rotating first if the file would exceed its size limit."""
         with self._mine:
             locked = False
             try:
@@ -101,13 +101,13 @@ class RotatingFile:
                 while line:
                     line = line[os.write(self._fd, line) :]
             except OSError:
-                return  # nowhere is left to say it
+                return  # a logging failure cannot be logged
             finally:
                 if locked:
                     fcntl.flock(self._fd, fcntl.LOCK_UN)
 
     def _take(self, size: int) -> bool:
-        """Lock the file that the path leads to, with room for so many bytes if that can be; False: it is not locked."""
+        """Locks the current file, trying to rotate it if `size` bytes do not fit. Returns whether it is locked."""
         for _ in range(FOLLOW_TRIES):
             if not _lock(self._fd):
                 return False
@@ -130,7 +130,7 @@ class RotatingFile:
         return False
 
     def _is_current(self, own: os.stat_result) -> bool:
-        """Whether the path still leads to the file that is open."""
+        """Whether the path still refers to the open file."""
         try:
             return os.path.samestat(own, self._path.stat())
         except FileNotFoundError:
@@ -150,14 +150,14 @@ class RotatingFile:
 
 
 def backup_name(name: str, time_ms: int, local_time: bool) -> str:
-    """The name under which a file is put aside: `NAME-2006-01-02T15-04-05.000.EXT`."""
+    """The name of a rotated file: `NAME-2006-01-02T15-04-05.000.EXT`."""
     start, extension = _parts(name)
     second = (time.localtime if local_time else time.gmtime)(time_ms // 1000)
     return f"{start}-{time.strftime('%Y-%m-%dT%H-%M-%S', second)}.{time_ms % 1000:03d}{extension}"
 
 
 def backups(name: str, beside: Iterable[str], local_time: bool) -> list[Backup]:
-    """Which of the names beside it are of files that `name` was put aside as; the newest first."""
+    """The rotated files of `name` among the directory entries `beside`, newest first."""
     start, extension = _parts(name)
     found = []
     for one in beside:
@@ -177,9 +177,9 @@ def backups(name: str, beside: Iterable[str], local_time: bool) -> list[Backup]:
 
 
 def plan(found: Iterable[Backup], rotation: Rotation, now_s: float) -> CleanupPlan:
-    """What is due of the files that were put aside, given with the newest first.
+    """Selects the rotated files to delete or compress; `found` is sorted newest first.
 
-    One that lies there compressed and plain, since somebody was interrupted, counts once.
+    A file that exists in both forms after an interrupted compression counts once.
     """
     cleaning = CleanupPlan([], [])
     kept: set[str] = set()
@@ -195,8 +195,8 @@ def plan(found: Iterable[Backup], rotation: Rotation, now_s: float) -> CleanupPl
 
 
 def clean(path: Path, rotation: Rotation, now_s: float) -> None:
-    """Delete and compress what is due beside `path`. Several processes may do so at a time. Never raises: what could
-    not be done is tried again with the next file."""
+    """Deletes and compresses the rotated files of `path`. Several processes may run it concurrently. Never raises:
+    failures are retried at the next rotation."""
     try:
         names = [one.name for one in path.parent.iterdir()]
     except OSError:
@@ -211,22 +211,22 @@ def clean(path: Path, rotation: Rotation, now_s: float) -> None:
 
 
 def compress(path: Path) -> None:
-    """Put a file's compressed form in its place. Raises OSError."""
+    """Replaces a file with its compressed form. Raises OSError."""
     import gzip
 
     with path.open("rb") as source:
         if not _lock(source.fileno()):
-            return  # somebody who writes there was stopped: later
-        fcntl.flock(source, fcntl.LOCK_UN)  # and whoever comes now finds that the path leads elsewhere
+            return  # a suspended writer holds the lock; retry later
+        fcntl.flock(source, fcntl.LOCK_UN)  # later writers see that the file was rotated
         own = os.fstat(source.fileno())
         target = _packed(path)
-        # What an interrupted process has left is written anew. The lock tells it from one that is at work.
+        # Overwrite the output of an interrupted process. A process that is still compressing holds the lock.
         with os.fdopen(os.open(target, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, own.st_mode & 0o777), "wb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return
-            if not path.exists():  # another has done it, between our looks
+            if not path.exists():  # another process compressed it in the meantime
                 if not os.fstat(file.fileno()).st_size:
                     target.unlink()
                 return
@@ -250,7 +250,7 @@ def _packed(path: Path) -> Path:
 
 
 def _parts(name: str) -> tuple[str, str]:
-    """What comes before the last dot, and the rest."""
+    """Splits a name into stem and extension."""
     start, dot, extension = name.rpartition(".")
     return (start, dot + extension) if dot else (name, "")
 
@@ -271,7 +271,7 @@ def _lock(fd: int) -> bool:
 
 
 def _in_thread(work: Callable[[], None]) -> None:
-    """At a low priority: packing 100 MB takes seconds."""
+    """Runs `work` in a low-priority thread: compressing 100 MB takes seconds."""
 
     def run() -> None:
         with suppress(OSError):

@@ -16,7 +16,7 @@ _WHOLE: Final = re.compile(rb"(?<=\d)\.0$", re.MULTILINE)
 
 
 def page_of(registry: CollectorRegistry) -> bytes:
-    """The page in the text format 0.0.4; a whole number is `3` or `1.048576e+06`, not `3.0`."""
+    """Renders the metrics in text format 0.0.4; a whole number is `3` or `1.048576e+06`, not `3.0`."""
     return _WHOLE.sub(b"", generate_latest(registry))
 
 
@@ -25,9 +25,9 @@ class TolerantProcessCollector(ProcessCollector):
     version, so callers must not rely on any."""
 
     def collect(self) -> Iterable[Metric]:
-        """The families; none where the system says `unlimited` for descriptors, which the library takes for a number.
+        """The metric families; none if the descriptor limit is `unlimited`, which the library cannot parse.
 
-        Linux itself always has a limit there; sandboxes that imitate it may not.
+        Linux always has a numeric limit, but sandboxes that emulate it may not.
         """
         try:
             return super().collect()

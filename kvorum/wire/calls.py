@@ -21,10 +21,10 @@ class CallHandler(Protocol):
     """Synchronous callbacks for a streaming call's responses."""
 
     def on_message(self, message: bytes) -> None:
-        """One message of the server's, in order."""
+        """Receives the server's next message."""
 
     def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        """The call has ended; called once, and nothing after it."""
+        """Called once when the call finishes; no callback follows."""
 
     def on_writable(self) -> None:
         """`writable` is true again after it was false."""
@@ -56,32 +56,32 @@ class ClientCall(Stream):
     __slots__ = ("connection", "deadline_at", "fields", "head", "path", "reader", "refusals")
 
     message: bytes | None = None
-    """All that there is to send, if that is one message."""
+    """The request, if it is a single message."""
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None) -> None:
         super().__init__(0, 0, 0)
         self.path = path
         self.fields = fields
         self.deadline_at = deadline_at
-        """In the loop's time."""
+        """On the event loop's clock."""
         self.refusals = 0
         self.connection: ClientConnection | None = None
         self.head: ReplyHead | None = None
         self.reader: grpc.MessageReader | None = None
 
     def begin(self, connection: "ClientConnection") -> None:
-        """The headers are out: send what is there to send."""
+        """Sends pending messages, after the headers."""
         raise NotImplementedError
 
     def new_reader(self, start: memoryview, limit_bytes: int) -> grpc.MessageReader:
-        """For a message that spans frames, and begins so."""
+        """A reader for a message that spans frames and begins with `start`."""
         return grpc.MessageReader(limit_bytes, gzip=self.head is not None and self.head.gzip)
 
     def on_message(self, message: bytes) -> None:
         raise NotImplementedError
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        """The call has ended with this."""
+        """Completes the call with this status."""
         raise NotImplementedError
 
     @property
@@ -95,8 +95,8 @@ class UnaryClientCall(ClientCall):
     __slots__ = ("done", "message", "reply")
 
     def __init__(self, path: str, fields: Fields, deadline_at: float | None, message: bytes, done: UnaryDone) -> None:
-        # All fields are set here, or by `start` and `begin`: each that is not costs nothing, and a call of a base
-        # class's __init__ 0.15 us.
+        # All fields are set here or in `start` and `begin`: unset fields are free, while calling the base class's
+        # __init__ costs 0.15 us.
         self.remote_closed = False
         self.local_closed = False
         self.reading = True
@@ -171,13 +171,13 @@ class ClientStream(ClientCall):
         super().__init__(path, fields, deadline_at)
         self.handler: CallHandler | None = handler
         self.initial_metadata: grpc.Metadata = grpc.NO_METADATA
-        """The server's headers, once the first message or the end has come."""
+        """The server's headers, available after the first message or the final status."""
         self._early: list[bytes] = []
         self._half_closed = False
 
     @property
     def writable(self) -> bool:
-        """False above the high-water mark, or while there is no connection or the socket takes nothing."""
+        """False above the high-water mark, without a connection, or while the socket is full."""
         connection = self.connection
         if connection is None or self.throttled:
             return False
@@ -188,16 +188,16 @@ class ClientStream(ClientCall):
 
     @property
     def buffered_bytes(self) -> int:
-        """Octets that have not left for want of a connection, a window or a faster socket."""
+        """Bytes waiting for a connection, flow control or the socket."""
         return self.queued_bytes + sum([len(data) for data in self._early])
 
     def send(self, message: bytes) -> None:
-        """One message; dropped when the call has ended. A sender that does not heed `writable` ends the call with
+        """Sends a message, or drops it if the call has finished. If the sender ignores `writable`, the call fails with
         RESOURCE_EXHAUSTED at `stream_queue_bytes`."""
         self.send_framed(grpc.frame(message))
 
     def send_framed(self, framed: bytes) -> None:
-        """Messages with their prefixes, joined."""
+        """Sends concatenated length-prefixed messages."""
         assert not self._half_closed
         if self.handler is None:
             return
@@ -215,7 +215,7 @@ class ClientStream(ClientCall):
             self.connection.half_close(self)
 
     def cancel(self) -> None:
-        """End the call now; the handler gets CANCELLED."""
+        """Cancels the call; the handler gets CANCELLED."""
         if self.handler is None:
             return
         if self.connection is not None:
@@ -224,11 +224,11 @@ class ClientStream(ClientCall):
             self.finish(Code.CANCELLED, CANCELLED_TEXT, grpc.NO_METADATA)
 
     def pause_reading(self) -> None:
-        """Stop `on_message`; at most the stream's window is held meanwhile."""
+        """Pauses `on_message`; at most one stream window is buffered."""
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Go on with what is held and what comes."""
+        """Resumes delivery, starting with buffered messages."""
         if not self.reading:
             self.reading = True
             if self.connection is not None:

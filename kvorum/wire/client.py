@@ -33,7 +33,7 @@ from kvorum.wire.limits import ClientLimits
 _TICK_S = 1.0
 _EXPIRE_S = 0.01
 _REFUSED_PAUSES_S = (0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64)
-_CLOSE_S = 1.0  # for a server to take our last words
+_CLOSE_S = 1.0  # for the server to read the final frames
 _READ_AHEAD_BYTES = 256 * 1024
 
 GivenMetadata = Mapping[str, str | bytes | Iterable[str | bytes]]
@@ -52,9 +52,9 @@ class Channel:
         on_lost: Callable[["Channel", str], None] | None = None,
         local_host: str = "",
     ) -> None:
-        """`server_name` is what the server's certificate must be for, instead of the host. `on_lost` is told that a
-        connection, or an attempt to get one, has failed, and why, before the calls that end by it are. Connections
-        come from the address `local_host` of this machine, if one is given and the server's is of its family."""
+        """`server_name` replaces the host in certificate verification. `on_lost` receives the reason when a connection
+        or a connection attempt fails, before the affected calls fail. `local_host` is the source address, if it has the
+        same family as the server's."""
         self.address = address
         self._local_host = local_host
         self._on_lost = on_lost
@@ -66,16 +66,16 @@ class Channel:
         self._refused: dict[ClientCall, asyncio.TimerHandle] = {}
         """Calls that wait to be retried."""
         self._protocol: ClientProtocol | None = None
-        """Where calls start."""
+        """The connection for new calls."""
         self._dialing: ClientProtocol | None = None
-        """A connection that has been made, and is not ready yet."""
+        """A connection that is established but not ready yet."""
         self._going: set[ClientProtocol] = set()
         self._connecting: asyncio.Task[None] | None = None
         self._failures = 0
         self._not_before = 0.0
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._expires_at = math.inf
-        """No call's deadline comes before this."""
+        """A lower bound on the deadlines of all calls."""
         self._tick_timer: asyncio.TimerHandle | None = None
         self._keepalive_factor = 1
         self._closed = False
@@ -83,7 +83,7 @@ class Channel:
 
     @property
     def connected(self) -> bool:
-        """Whether calls can leave at once."""
+        """Whether calls can be sent immediately."""
         return self._protocol is not None
 
     # Calls with callbacks.
@@ -96,8 +96,8 @@ class Channel:
         metadata: GivenMetadata | None = None,
         timeout_s: float | None = None,
     ) -> UnaryClientCall:
-        """A unary call; `done` gets (code, text, message), never within this call. Raises ValueError for metadata
-        that cannot be sent."""
+        """Starts a unary call; `done` gets (code, text, message), never synchronously. Raises ValueError for invalid
+        metadata."""
         now = self._loop.time()
         call = UnaryClientCall(
             path, self._fields(metadata), None if timeout_s is None else now + timeout_s, message, done
@@ -106,7 +106,7 @@ class Channel:
         return call
 
     def cancel(self, call: ClientCall) -> None:
-        """End a call now; its owner is told CANCELLED."""
+        """Cancels a call; its owner gets CANCELLED."""
         self._end(call, Code.CANCELLED, CANCELLED_TEXT)
 
     def open(
@@ -123,8 +123,8 @@ class Channel:
         return call
 
     def launch(self, call: UnaryClientCall | ClientStream, now: float) -> None:
-        """Begin a call that has been made elsewhere, or has ended at another channel and was restarted. `now` is the
-        loop's time."""
+        """Starts a call that was created elsewhere, or restarted after failing on another channel. `now` is the loop's
+        time."""
         deadline_at = call.deadline_at
         if deadline_at is not None and deadline_at < self._expires_at:
             self._expire_at(deadline_at, now)
@@ -145,12 +145,12 @@ class Channel:
             self._protocol.connection.dirty = True
 
     def flush(self) -> None:
-        """Write what calls have produced. Optional: it happens in the next turn of the loop anyway."""
+        """Writes pending output now instead of in the next event loop iteration."""
         if self._protocol is not None:
             self._protocol.write()
 
     def drop(self, reason: str = "connection closed") -> None:
-        """Cut the connection that is there: its calls, and those that wait for it, end with UNAVAILABLE and this."""
+        """Aborts the current connection: its open and waiting calls fail with UNAVAILABLE and `reason`."""
         for protocol in self._protocols():
             protocol.abort(reason)
         self._fail_waiting(Code.UNAVAILABLE, reason)
@@ -160,7 +160,7 @@ class Channel:
     async def unary(
         self, path: str, message: bytes, metadata: GivenMetadata | None = None, timeout_s: float | None = None
     ) -> bytes:
-        """The reply to a message; raises RpcError, and ValueError for metadata that cannot be sent."""
+        """Makes a unary call and returns the response. Raises RpcError, or ValueError for invalid metadata."""
         future: asyncio.Future[bytes] = self._loop.create_future()
 
         def done(code: int, text: str, reply: bytes) -> None:
@@ -184,7 +184,7 @@ class Channel:
         return Call(self, self.open(path, inbox, metadata, timeout_s), inbox)
 
     async def close(self) -> None:
-        """End all calls with CANCELLED and close the connection."""
+        """Cancels all calls and closes the connection."""
         self._closed = True
         if self._connecting is not None:
             self._connecting.cancel()
@@ -202,14 +202,14 @@ class Channel:
             if timer is not None:
                 timer.cancel()
 
-    # Within.
+    # Internals.
 
     @staticmethod
     def _fields(metadata: GivenMetadata | None) -> tuple[tuple[bytes, bytes], ...]:
         return tuple(grpc.encode_metadata(metadata)) if metadata else ()
 
     def _end(self, call: ClientCall, code: int, text: str) -> None:
-        """End a call from our side, wherever it is."""
+        """Fails a call locally, in any state."""
         if call.finished:
             return
         if call.connection is not None:
@@ -230,7 +230,7 @@ class Channel:
             call.finish(code, text, grpc.NO_METADATA)
 
     def _start_waiting(self) -> None:
-        """The connection takes calls."""
+        """Starts waiting calls when the connection accepts them."""
         protocol = self._protocol
         while self._waiting and protocol is not None and protocol.connection.can_start:
             call = self._waiting.popleft()
@@ -254,11 +254,11 @@ class Channel:
         self._connect()
 
     def _protocols(self) -> list[ClientProtocol]:
-        """All connections there are."""
+        """All of the channel's connections."""
         return [*self._going, *[one for one in (self._protocol, self._dialing) if one is not None]]
 
     def _connect(self) -> None:
-        """See that waiting calls get a connection, and that it lasts."""
+        """Ensures that waiting calls get a usable connection."""
         protocol = self._protocol
         if protocol is not None and protocol.connection.going:
             self._protocol = None
@@ -272,7 +272,7 @@ class Channel:
         return bool(self._waiting) if self._protocol is None else self._protocol.connection.wears_out
 
     async def _attempts(self) -> None:
-        """Try until there is a connection or nobody waits for one."""
+        """Retries until connected or no call is waiting."""
         try:
             while self._wants_connection():
                 pause_s = self._not_before - self._loop.time()
@@ -283,7 +283,7 @@ class Channel:
                         protocol = await self._attempt()
                         await protocol.became_ready
                 except (OSError, ValueError, OverflowError) as error:
-                    # The latter two: names and ports that cannot be.
+                    # The latter two are raised for invalid names and ports.
                     reason = _reason(error)
                     if self._dialing is not None:
                         self._dialing.abort()
@@ -295,7 +295,7 @@ class Channel:
                             self._on_lost(self, reason)
                         self._fail_waiting(Code.UNAVAILABLE, f"connection error: {reason}")
                     if self._protocol is not None:
-                        return  # the clock, or the next call that cannot start, asks for another attempt
+                        return  # the timer, or the next call that cannot start, triggers another attempt
                     continue
                 self._failures = 0
                 return
@@ -311,7 +311,7 @@ class Channel:
             raise
 
     async def _made(self) -> ClientProtocol:
-        """A connection, its first bytes written."""
+        """Connects and writes the preface."""
         if self.address.startswith("unix:"):
             path = self.address.removeprefix("unix:")
             name = (self._server_name or "localhost") if self._tls is not None else None
@@ -324,7 +324,8 @@ class Channel:
         name = (self._server_name or host) if self._tls is not None else None
         local = self._local_host
         failure: OSError | None = None
-        for place, number in await self._places(host, int(port or 0)):  # as in URLs: no port is one nobody listens at
+        # a missing port becomes 0, which has no listener
+        for place, number in await self._places(host, int(port or 0)):
             try:
                 _, protocol = await self._loop.create_connection(
                     self._new_protocol,
@@ -342,8 +343,8 @@ class Channel:
         raise failure
 
     async def _places(self, host: str, port: int) -> list[tuple[str, int]]:
-        """The addresses of a host. Given up early, it leaves nothing behind: uvloop's `create_connection`, which could
-        look for them, leaves the resolver's error to the loop's handler."""
+        """Resolves a host, and is safe to cancel. uvloop's `create_connection` could resolve it too, but when cancelled
+        it leaks the resolver's error to the loop's exception handler."""
         found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         places: list[tuple[str, int]] = []
         for family, _, _, _, address in found:
@@ -363,7 +364,7 @@ class Channel:
     # For the protocol.
 
     def new_connection(self, protocol: ClientProtocol) -> ClientConnection:
-        """The core of a connection that has just been made."""
+        """Creates the HTTP/2 state machine for a new connection."""
         self._dialing = protocol
         return ClientConnection(
             self.limits,
@@ -378,7 +379,7 @@ class Channel:
         )
 
     def ready(self, protocol: ClientProtocol) -> None:
-        """The connection can take calls: from now on they start there."""
+        """Routes new calls to this connection, which is now ready."""
         self._dialing = None
         before, self._protocol = self._protocol, protocol
         if before is not None:
@@ -389,7 +390,7 @@ class Channel:
         self._start_waiting()
 
     def losing(self, protocol: ClientProtocol, reason: str) -> None:
-        """The connection is lost; its calls have not been told yet."""
+        """The connection is lost; its calls have not failed yet."""
         if self._on_lost is not None and self._protocol is protocol:
             self._on_lost(self, reason)
 
@@ -406,7 +407,7 @@ class Channel:
             self._connect()
 
     def _expire_at(self, deadline_at: float, now: float) -> None:
-        """Look at all deadlines when this one comes, and never more often than each `_EXPIRE_S`."""
+        """Schedules a scan of all deadlines at `deadline_at`, at most once per `_EXPIRE_S`."""
         at = max(deadline_at, now + _EXPIRE_S)
         if at < self._expires_at:
             if self._deadline_timer is not None:
@@ -415,8 +416,8 @@ class Channel:
             self._deadline_timer = self._loop.call_at(at, self._expire)
 
     def _expire(self) -> None:
-        """End the calls whose time has come. Almost all calls end long before theirs: so nothing is kept of each, and
-        all that are open are looked at when the first could be due."""
+        """Fails expired calls. Most calls finish long before their deadline, so there are no per-call timers: all open
+        calls are scanned when the earliest could be due."""
         self._deadline_timer = None
         self._expires_at = math.inf
         now = self._loop.time()
@@ -441,12 +442,12 @@ class Channel:
 
 
 def _reason(error: Exception) -> str:
-    """Why there is no connection, for people."""
+    """A readable reason for a connection failure."""
     if isinstance(error, socket.gaierror):
         return f"{error.strerror}".lower()
     if isinstance(error, OSError) and error.errno is not None and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno).lower()
-    # An end of the connection within the TLS handshake comes without a text.
+    # A connection that closes during the TLS handshake raises an error without a message.
     return str(error) or ("timed out" if isinstance(error, TimeoutError) else "connection reset")
 
 
@@ -490,21 +491,21 @@ class Call:
 
     @property
     def address(self) -> str:
-        """Where it was made."""
+        """The address of the server."""
         return self._channel.address
 
     @property
     def pending(self) -> deque[bytes]:
-        """Messages that have come and were not read yet."""
+        """Messages that were received but not read yet."""
         return self._inbox.messages
 
     @property
     def initial_metadata(self) -> grpc.Metadata:
-        """The server's headers, once a message or the end has come."""
+        """The server's headers, available after the first message or the final status."""
         return self._stream.initial_metadata
 
     async def send(self, message: bytes) -> None:
-        """One message, when there is room for it; raises RpcError when the call has ended."""
+        """Sends a message once the stream is writable. Raises RpcError if the call has finished."""
         inbox = self._inbox
         while inbox.end is None and self._stream.connection is not None and not self._stream.writable:
             inbox.changed.clear()
@@ -518,14 +519,14 @@ class Call:
         self._stream.half_close()
 
     def cancel(self) -> None:
-        """End the call now."""
+        """Cancels the call."""
         if self._timer is not None:
             self._timer.cancel()
         self._channel.cancel(self._stream)
 
     async def read(self, until: float | None = None) -> bytes | None:
-        """The next message; None when the server has ended the call with OK, RpcError when with anything else.
-        Raises TimeoutError if none has arrived by `until` (monotonic clock)."""
+        """The next message, or None if the call finished with OK. Raises RpcError for any other status, and
+        TimeoutError if no message has arrived by `until` (monotonic clock)."""
         inbox = self._inbox
         while not inbox.messages:
             if inbox.end is not None:
@@ -552,7 +553,7 @@ class Call:
         self._inbox.changed.set()
 
     def take(self) -> bytes:
-        """One of `pending`."""
+        """Pops the next message from `pending`."""
         inbox = self._inbox
         message = inbox.messages.popleft()
         inbox.held_bytes -= len(message) + 64
@@ -561,7 +562,7 @@ class Call:
         return message
 
     def take_all(self) -> None:
-        """All `pending` have been read there."""
+        """Marks all of `pending` as consumed."""
         self._inbox.messages.clear()
         self._inbox.held_bytes = 0
         self._stream.resume_reading()

@@ -18,12 +18,12 @@ from kvorum.wire.reply_template import ReplyTemplate, form_of
 _ALIVE_PING: Final = b"kv-alive"
 _CACHED_BLOCKS: Final = 256
 _TIMEOUTS_IN_MS: Final = (0.1, 90_000)
-"""Seconds, from and to: the usual ones."""
+"""The range of common timeouts, in seconds."""
 
 RequestForm = tuple[int, bytes, Callable[..., bytes]]
-"""(length and type of a HEADERS frame, its block, what packs that with the head of a DATA frame and of its message)."""
+"""(HEADERS length and type, header block, a function that packs them with the DATA header and message prefix)."""
 
-_SPARE_IDS: Final = 2**28  # twice what a server still has when it asks us to go, an hour of full load
+_SPARE_IDS: Final = 2**28  # twice the ids left when a server sends GOAWAY: an hour at full load
 
 
 class ClientConnection(Connection):
@@ -68,37 +68,37 @@ class ClientConnection(Connection):
         unprocessed: Callable[[ClientCall], bool],
         keepalive_factor: int = 1,
     ) -> None:
-        """`on_ready` is called when calls can be started, or more of them; `unprocessed` is asked about a call that
-        the server surely did not act on, and says whether it was started again elsewhere; `keepalive_factor` grows when
-        a server has found our pings too many."""
+        """`on_ready` is called when more calls can start. `unprocessed` receives a call that the server certainly did
+        not process, and returns whether it was retried elsewhere. `keepalive_factor` grows after a server reports too
+        many pings."""
         self.client_limits = limits
         interval_s = limits.keepalive_interval_s
         self._keepalive_interval_s = None if interval_s is None else interval_s * keepalive_factor
         self.ready = False
-        """Whether the server's SETTINGS have come."""
+        """Whether the server's SETTINGS have arrived."""
         self.going = False
-        """Whether the server has said that it takes no more calls here."""
+        """Whether the server has stopped accepting calls on this connection."""
         self.going_text = ""
         self.too_many_pings = False
         self.on_ready: Callable[[], None] | None = on_ready
         self._unprocessed: Callable[[ClientCall], bool] | None = unprocessed
         self.ended: list[Any] | None = None
-        """While something is received: the calls that have ended and whose tasks go on right after."""
+        """During `receive`: the finished calls, whose tasks resume right afterwards."""
         self._reply_form: ReplyTemplate | None = None
         largest = min(limits.stream_window_bytes, frames.DEFAULT_FRAME_SIZE) - grpc.PREFIX_SIZE
         self._largest_whole = min(limits.message_bytes, largest)
-        """The message of a reply that has come in one DATA frame has at most so many bytes."""
+        """The maximum size of a response message that arrives in one DATA frame."""
         self._pinged_at: float | None = None
         self._held_ends: dict[int, ReplyHead] = {}
-        """Trailers of calls that are not being read."""
+        """Trailers of paused calls."""
         self._blocks: dict[tuple[str, Fields], tuple[int, bytes]] = {}
         self._forms: dict[tuple[str, Fields, int], RequestForm] = {}
-        """By path, headers and milliseconds that the call has."""
+        """Keyed by path, headers and timeout in milliseconds."""
         self._most_calls = 0
-        """At a time; none before the server's SETTINGS, and after it has said that it goes."""
+        """The concurrency limit; 0 before the server's SETTINGS and after its GOAWAY."""
         self._low_window = limits.connection_window_bytes >> 1
         self._largest_request = 0
-        """What a window and a frame have room for."""
+        """The largest request that fits in a stream window and one frame."""
         self._stream_window = limits.stream_window_bytes
         self._common_fields: tuple[list[hpack.Field], list[hpack.Field]] = (
             [(b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode())],
@@ -115,7 +115,7 @@ class ClientConnection(Connection):
 
     @property
     def drained(self) -> bool:
-        """Whether the server has told us to go and nothing is open any more."""
+        """Whether the server has sent GOAWAY and no call is open."""
         return self.going and not self.streams
 
     @property
@@ -138,7 +138,7 @@ class ClientConnection(Connection):
         return self.next_id > frames.MAX_STREAM_ID
 
     def start(self, call: ClientCall, now: float) -> bool:
-        """Send a call's headers and what it has to say. False, and nothing is done, unless `can_start`."""
+        """Sends a call's headers and pending messages. Returns False, with no effect, unless `can_start`."""
         stream_id = self.next_id
         streams = self.streams
         if (
@@ -165,7 +165,7 @@ class ClientConnection(Connection):
         if message is not None:
             size = len(message) + 5
             if size <= self.credit and size <= self._largest_request:
-                # Nearly every unary request: two frames in one go.
+                # Fast path for nearly every unary request: both frames are packed together.
                 self.credit -= size
                 call.local_closed = True
                 self.out.append(pack(kind, 4, stream_id, block, size << 8, 1, stream_id, 0, size - 5))
@@ -187,7 +187,7 @@ class ClientConnection(Connection):
         super().receive(data, now)
 
     def tick(self, now: float) -> None:
-        """Look at the clock; called about once a second."""
+        """Checks timeouts; called about once a second."""
         if self.closed or self._keepalive_interval_s is None:
             return
         self.now = now
@@ -204,12 +204,12 @@ class ClientConnection(Connection):
             self._touch()
 
     def retire(self) -> None:
-        """Take no more calls."""
+        """Stops accepting calls."""
         self.going = True
         self._most_calls = 0
 
     def leave(self) -> None:
-        """Say that we go; open calls end with CANCELLED."""
+        """Sends GOAWAY; open calls fail with CANCELLED."""
         if not self.closed:
             self.out.append(frames.goaway(0, ErrorCode.NO_ERROR, b""))
             for call in list(self.streams.values()):
@@ -219,7 +219,7 @@ class ClientConnection(Connection):
     # For calls.
 
     def send_stream_data(self, call: ClientCall, data: bytes) -> None:
-        """Messages of a streaming call."""
+        """Sends messages of a streaming call."""
         if call.queued_bytes and call.queued_bytes + len(data) > self.limits.stream_queue_bytes:
             self.abandon(call, Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full")
         else:
@@ -232,7 +232,7 @@ class ClientConnection(Connection):
         self._throttle(call)
 
     def resume(self, call: ClientCall) -> None:
-        """The call is being read again."""
+        """Resumes delivery to a paused call."""
         self._give(call)
         if not call.finished and call.reading:
             self._replenish(call)
@@ -242,13 +242,13 @@ class ClientConnection(Connection):
                 self.room()
 
     def abandon(self, call: ClientCall, code: int, text: str) -> None:
-        """End a call from our side."""
+        """Fails a call locally."""
         if call.id in self.streams:
             self._reset(call, ErrorCode.CANCEL)
         call.finish(code, text, grpc.NO_METADATA)
         self.room()
 
-    # What the core calls.
+    # Hooks of the base class.
 
     def _own_settings(self) -> dict[int, int]:
         return {frames.ENABLE_PUSH: 0, **super()._own_settings()}
@@ -257,8 +257,8 @@ class ClientConnection(Connection):
         return parse_reply(fields)
 
     def _take_replies(self, data: bytes) -> int:
-        """Replies to unary calls that have come whole and look as usual, which is nearly all there is: each in one go,
-        in a quarter of the steps. Gives the place of the first frame that is none of these."""
+        """Fast path for complete, ordinary unary responses, which are nearly all traffic; it takes a quarter of the
+        steps. Returns the offset of the first frame that it cannot handle."""
         form = self._reply_form
         if form is None:
             form = self._reply_form = form_of(data, self._block_cache)
@@ -297,7 +297,7 @@ class ClientConnection(Connection):
         return at
 
     def _decode(self, block: bytes) -> Any:
-        self._reply_form = None  # blocks may mean something else now
+        self._reply_form = None  # the HPACK table may have changed
         return super()._decode(block)
 
     def _on_settings(self) -> None:
@@ -336,7 +336,7 @@ class ClientConnection(Connection):
             self._end(call, head)
 
     def _on_no_beginning(self, call: ClientCall, head: ReplyHead, end_stream: bool) -> None:
-        """The first headers of a reply that ends with them, or is not what was expected."""
+        """Handles initial headers that end the stream or are unexpected."""
         http_status = head.http_status
         informational = http_status is not None and http_status < 200
         if head.malformed or http_status is None or (informational and end_stream):
@@ -364,7 +364,7 @@ class ClientConnection(Connection):
             return
         reader = call.reader
         while reader is not None and reader.held_bytes and call.reading and start < end and not call.finished:
-            # Only what a message lacks that has begun: those behind it are taken from where they are.
+            # Copy only the rest of the partial message; later messages are read in place.
             stop = min(end, start + reader.missing_bytes)
             self._hold(call, data, start, stop)
             start = stop
@@ -401,7 +401,7 @@ class ClientConnection(Connection):
             stream.handler.on_writable()
 
     def _local_end(self, stream: Any) -> None:
-        """The server's end is what ends a call."""
+        """Does nothing: a call finishes only when the server closes its side."""
 
     def _on_goaway(self, last_id: int, code: int, text: bytes) -> None:
         self.retire()
@@ -422,14 +422,14 @@ class ClientConnection(Connection):
     def lost(self, text: str) -> None:
         self._most_calls = 0
         super().lost(text)
-        # They lead back to the channel, and from there to this connection.
+        # These callbacks form a reference cycle through the channel.
         self.on_ready = None
         self._unprocessed = None
 
-    # Within.
+    # Internals.
 
     def _new_form(self, call: ClientCall, timeout_ms: int, now: float) -> RequestForm:
-        """The headers of a call, encoded. Those of usual ones are kept for the next that has the same."""
+        """Encodes a call's headers. Common ones are cached."""
         key = (call.path, call.fields)
         encoder = self.encoder
         version, block = self._blocks.get(key, (-1, b""))
@@ -438,7 +438,7 @@ class ClientConnection(Connection):
             pseudo, regular = self._common_fields
             block = encoder.encode([*pseudo, (b":path", call.path.encode()), *regular, *call.fields])
             if version == encoder.version:
-                # It added nothing to the table, so it may be sent again while the table stays.
+                # The block added nothing to the HPACK table, so it is reusable until the table changes.
                 if len(self._blocks) >= _CACHED_BLOCKS:
                     self._blocks.clear()
                 self._blocks[key] = (version, block)
@@ -459,21 +459,21 @@ class ClientConnection(Connection):
         return form
 
     def room(self) -> None:
-        """Say so when calls can be started."""
+        """Calls `on_ready` if calls can start."""
         if self.on_ready is not None and self.can_start:
             self.on_ready()
 
     def _not_processed(self, call: ClientCall, text: str) -> None:
-        """The server surely did not act on the call: it may be started again."""
+        """Handles a call that the server certainly did not process, and that is safe to retry."""
         if self._unprocessed is None or not self._unprocessed(call):
             call.connection = None  # tells its owner that a retry is safe
             call.finish(Code.UNAVAILABLE, text, grpc.NO_METADATA)
 
     def _hold(self, call: ClientCall, data: bytes, start: int, end: int) -> None:
-        """Keep what is no whole message yet, or must wait; hand over what it completes."""
+        """Buffers data of a partial message or a paused call, and delivers the messages that it completes."""
         reader = call.reader
         if reader is None:
-            # Most calls never need one: that spares 0.9 us for each.
+            # Created lazily, which saves most calls 0.9 us.
             reader = call.reader = call.new_reader(memoryview(data)[start:end], self.limits.message_bytes)
         self.unfinished_bytes += end - start
         reader.feed(memoryview(data)[start:end])
@@ -483,7 +483,7 @@ class ClientConnection(Connection):
             self._give(call)
 
     def _give(self, call: ClientCall) -> None:
-        """Hand over the messages that are complete."""
+        """Delivers the complete messages."""
         while call.reading and not call.finished and call.reader is not None:
             before = call.reader.held_bytes
             try:
@@ -497,7 +497,7 @@ class ClientConnection(Connection):
             call.on_message(message)
 
     def _end(self, call: ClientCall, head: ReplyHead) -> None:
-        """The server has ended the call; a call that is not being read hears of it when it has read the rest."""
+        """Handles the final status; a paused call gets it after its remaining messages."""
         if call.reading or call.reader is None or not call.reader.held_bytes:
             self._finish(call, head)
         else:
@@ -522,24 +522,24 @@ class ClientConnection(Connection):
         call.finish(code, text, head.metadata)
 
 
-_MESSAGE_HEAD: Final = "IBIBI"  # of a DATA frame, and of the message that begins there
+_MESSAGE_HEAD: Final = "IBIBI"  # a DATA frame header and a gRPC message prefix
 _pack_message_head: Final = Struct(f">{_MESSAGE_HEAD}").pack
 
 
 def _pack_long(_kind: int, _flags: int, stream_id: int, block: bytes, *message: int) -> bytes:
-    """What a `RequestForm` packs, for a block of several frames."""
+    """The pack function of a `RequestForm` whose block spans several frames."""
     headers = frames.headers(stream_id, block, end_stream=False, max_frame_size=frames.DEFAULT_FRAME_SIZE)
     return headers + _pack_message_head(*message)
 
 
 def timeout_field(timeout_s: float) -> bytes:
-    """The grpc-timeout of a call, encoded. It is never indexed: what differs each time would push out of the table what
-    does not.
+    """Encodes grpc-timeout. It is never indexed, since varying values would evict stable HPACK entries.
 
-    Usual ones are rounded up to a millisecond: the calls of a client share a few, which saves a fifth of their time.
+    Common timeouts are rounded up to a millisecond, so that calls share a few values, which saves a fifth of their
+    time.
     """
     if _TIMEOUTS_IN_MS[0] <= timeout_s < _TIMEOUTS_IN_MS[1]:
-        # Not a whole one more for what is one already: a deadline would grow with each proxy that passes it on.
+        # Whole milliseconds stay unchanged; otherwise each proxy hop would extend the deadline.
         return _milliseconds_field(int(timeout_s * 1000 + 0.999))
     return hpack.encode_literal(b"grpc-timeout", grpc.format_timeout(max(0.0, timeout_s)))
 

@@ -28,7 +28,7 @@ class ClientProtocol(asyncio.Protocol):
         self._refusal: str | None = None
         self._descriptor = -1
         self.became_ready: asyncio.Future[None] = self._loop.create_future()
-        """Done when the server's SETTINGS have come; fails with ConnectionError when the connection ends before."""
+        """Resolves when the server's SETTINGS arrive; fails with ConnectionError if the connection closes first."""
         self.lost: asyncio.Future[None] = self._loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -59,7 +59,7 @@ class ClientProtocol(asyncio.Protocol):
         try:
             for call in going_on:
                 call.go_on()
-        except BaseException:  # a task was interrupted, which is no affair of the others
+        except BaseException:  # an interrupted task must not affect the others
             for call in going_on:
                 self._loop.call_soon(call.go_on)
             self.wake(connection)
@@ -88,7 +88,7 @@ class ClientProtocol(asyncio.Protocol):
         self._transport = None
         if not self.became_ready.done():
             self.became_ready.set_exception(ConnectionError(text))
-            # Nobody may be waiting for it any more.
+            # The future may have no waiter left.
             self.became_ready.exception()
         self.lost.set_result(None)
         self._channel.gone(self)
@@ -100,7 +100,7 @@ class ClientProtocol(asyncio.Protocol):
             self._loop.call_soon(self._flush_soon)
 
     def write(self) -> None:
-        """Give this turn's output to the transport."""
+        """Passes this loop iteration's output to the transport."""
         transport = self._transport
         connection = self.connection
         if transport is None or transport.is_closing():
@@ -115,20 +115,20 @@ class ClientProtocol(asyncio.Protocol):
             transport.close()
 
     def retire(self) -> None:
-        """Take no more calls, and close once those that are open have ended."""
+        """Stops accepting calls, and closes when the open ones finish."""
         self.connection.retire()
         self.write()
 
     def abort(self, reason: str | None = None) -> None:
-        """Cut the connection; its calls are told this reason, if there is one."""
+        """Aborts the connection; its calls fail with `reason`, if given."""
         if reason is not None:
             self._refusal = reason
         if self._transport is not None:
             self._transport.abort()
 
     def forsake(self) -> None:
-        """The attempt was given up when the connection had just been made: uvloop then closes it without a word, and
-        its descriptor may soon be another file's."""
+        """Handles an attempt that was cancelled just after connecting: uvloop closes the socket without a callback, and
+        its descriptor may be reused."""
         self.abort()
         self.connection_lost(ConnectionAbortedError("the connection attempt was cancelled"))
 

@@ -17,9 +17,9 @@ from kvorum.wire.limits import ConnectionLimits
 __all__ = ["Connection", "ProtocolViolation"]
 
 _VARIED_HEADS: Final = 16
-"""Blocks with a grpc-timeout that are remembered: calls that begin together often have the same."""
+"""Cached header blocks with a grpc-timeout: calls that start together often have the same one."""
 
-_RESET_MEMORY: Final = 1024  # ids of streams we reset, whose late frames are no fault of the peer's
+_RESET_MEMORY: Final = 1024  # ids of locally reset streams, whose late frames are not protocol errors
 
 
 class Connection(FloodControl):
@@ -50,14 +50,14 @@ class Connection(FloodControl):
         super().__init__(limits, wake, now)
         self.last_received = now
         self.closed = False
-        """Nothing more is received; what is in the output is still to be written, then the transport closed."""
+        """Input is ignored; the shell writes the remaining output and closes the transport."""
         self.fault: ProtocolViolation | None = None
         self.goaway_sent: int | None = None
         """Last stream id of the last GOAWAY we sent."""
         self.peer_max_streams = frames.UNLIMITED_STREAMS
         self.encoder = hpack.Encoder()
         self.unfinished_bytes = 0
-        """Received and held: incomplete messages, and what streams that are not being read have got."""
+        """Buffered input: incomplete messages and the data of paused streams."""
         self._decoder = hpack.Decoder(limits.header_list_bytes, varying=None if self.is_client else b"grpc-timeout")
         self._block_cache: dict[bytes, Any] = {}
         self._varied_blocks: list[bytes] = []
@@ -72,24 +72,24 @@ class Connection(FloodControl):
         self.out.append(frames.settings(self._own_settings()))
         self.out.append(frames.window_update(0, limits.connection_window_bytes - frames.DEFAULT_WINDOW))
 
-    # What the subclass does.
+    # Subclass hooks.
 
     def _own_settings(self) -> dict[int, int]:
         return {frames.INITIAL_WINDOW_SIZE: self.limits.stream_window_bytes}
 
     def _interpret(self, fields: list[hpack.Field] | None) -> Any:
-        """The meaning of a header block, an immutable value that all equal blocks share; None: it was too large."""
+        """Parses a header block into an immutable value that equal blocks share. `fields` is None if too large."""
         raise NotImplementedError
 
     def _vary(self, head: Any, timeout: bytes) -> Any:
-        """The same with this grpc-timeout."""
+        """A copy of `head` with this grpc-timeout."""
         raise NotImplementedError
 
     def _on_headers(self, stream_id: int, head: Any, end_stream: bool) -> None:
         raise NotImplementedError
 
     def _on_block(self, stream_id: int, head: Any, end_stream: bool, data: bytes, end: int) -> int:
-        """Likewise for a block that ends at `data[end]`. Returns up to where the data is taken in by it."""
+        """Handles a header block that ends at `data[end]`. Returns the offset up to which data was consumed."""
         self._on_headers(stream_id, head, end_stream)
         return end
 
@@ -102,11 +102,11 @@ class Connection(FloodControl):
         raise NotImplementedError
 
     def _on_reset(self, stream: Any, code: int) -> None:
-        """The stream was ended by either side's RST_STREAM; it is already forgotten."""
+        """Either side reset the stream, which is already removed."""
         raise NotImplementedError
 
     def _on_lost(self, stream: Any, text: str) -> None:
-        """The connection ended under the stream; it is already forgotten."""
+        """The connection was lost; the stream is already removed."""
         raise NotImplementedError
 
     def _on_ping(self, payload: bytes) -> None:
@@ -125,7 +125,7 @@ class Connection(FloodControl):
     # Input.
 
     def receive(self, data: bytes, now: float) -> None:
-        """Octets from the peer; `now` is the loop's time in seconds."""
+        """Processes bytes from the peer; `now` is the loop's time in seconds."""
         if self.closed:
             return
         self.now = self.last_received = now
@@ -169,7 +169,7 @@ class Connection(FloodControl):
                         and not stream.remote_closed
                         and (length or flags & 0x1)
                     ):
-                        # Unpadded DATA within its windows: all that well-behaved peers send.
+                        # Fast path: unpadded DATA within its windows, as well-behaved peers send it.
                         self._recv_window -= length
                         if flags & 0x1:
                             stream.remote_closed = True
@@ -218,7 +218,7 @@ class Connection(FloodControl):
             self._recv_window = self.limits.connection_window_bytes
 
     def lost(self, text: str) -> None:
-        """The transport is gone, or is being closed: every open stream ends."""
+        """Fails every open stream, because the transport is lost or closing."""
         self.closed = True
         for stream in list(self.streams.values()):
             self._forget(stream)
@@ -228,7 +228,7 @@ class Connection(FloodControl):
     # For the subclass.
 
     def _fail(self, fault: ProtocolViolation) -> None:
-        """End the connection with GOAWAY."""
+        """Closes the connection with GOAWAY."""
         if self.closed:
             return
         self.fault = fault
@@ -236,21 +236,21 @@ class Connection(FloodControl):
         self.lost(fault.text)
 
     def _send_goaway(self, code: ErrorCode, text: bytes) -> None:
-        """GOAWAY with the last stream that was acted on. A later one never names a higher one (section 6.8): the peer
-        has repeated elsewhere what came after it."""
+        """Sends GOAWAY with the last processed stream id. A later GOAWAY never raises it (section 6.8), because the
+        peer has retried the higher streams elsewhere."""
         if self.goaway_sent is None:
             self.goaway_sent = self.last_peer_id
         self.out.append(frames.goaway(self.goaway_sent, code, text))
 
     def _reset(self, stream: Any, code: int) -> None:
-        """End a stream of ours with RST_STREAM; no hook is called."""
+        """Sends RST_STREAM without calling a hook."""
         self._forget(stream)
         self._remember_reset(stream.id)
         self.out.append(frames.rst_stream(stream.id, code))
         self._touch()
 
     def _reset_for_fault(self, stream_id: int, code: ErrorCode) -> None:
-        """A stream error (section 5.4.2) that is the peer's fault, so it counts as a reset of the peer's."""
+        """Handles a stream error (section 5.4.2) caused by the peer, which counts against its reset budget."""
         self._charge_reset()
         self.out.append(frames.rst_stream(stream_id, code))
         self._remember_reset(stream_id)
@@ -266,7 +266,7 @@ class Connection(FloodControl):
             del ids[next(iter(ids))]
 
     def _replenish(self, stream: Stream) -> None:
-        """Give the peer back what it has sent on a stream that is being read, once half the window is used."""
+        """Sends a WINDOW_UPDATE for an unpaused stream once half of its window is used."""
         window = self.limits.stream_window_bytes
         if stream.recv_window < window >> 1 and not stream.remote_closed:
             self.out.append(frames.window_update(stream.id, window - stream.recv_window))
@@ -308,7 +308,7 @@ class Connection(FloodControl):
         return head
 
     def _remember_varied(self, block: bytes, head: Any) -> None:
-        """A block with a grpc-timeout must not push out those without."""
+        """Caches a block with a grpc-timeout, without evicting blocks that have none."""
         varied, cache = self._varied_blocks, self._block_cache
         if len(varied) >= _VARIED_HEADS:
             for before in varied:
@@ -318,7 +318,7 @@ class Connection(FloodControl):
         cache[block] = head
 
     def _is_idle(self, stream_id: int) -> bool:
-        """Whether nobody has opened this stream yet (section 5.1)."""
+        """Whether the stream has not been opened yet (section 5.1)."""
         if self.is_client:
             return not stream_id & 1 or stream_id >= self.next_id
         return not stream_id & 1 or stream_id > self.last_peer_id
@@ -333,7 +333,7 @@ class Connection(FloodControl):
             raise ProtocolViolation(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
         return start + 1, end - padding
 
-    # Frames, off the fast lane.
+    # Frames outside the fast path.
 
     def _on_data_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> None:
         length = end - start
@@ -365,10 +365,10 @@ class Connection(FloodControl):
             self._replenish(stream)
 
     def _on_headers_frame(self, flags: int, stream_id: int, data: bytes, start: int, end: int) -> int:
-        """A block with padding, priority or CONTINUATION: the position after it, 0 when it is not all there.
+        """Handles a block with padding, priority or CONTINUATION. Returns the offset after it, or 0 if incomplete.
 
-        The whole sequence is one unit (section 6.10: nothing may come between), so nothing is kept while it is
-        incomplete; it is bounded by `header_list_bytes` and `continuation_frames`.
+        The frames must be contiguous (section 6.10), so they are parsed as a unit, without partial state.
+        `header_list_bytes` and `continuation_frames` bound the sequence.
         """
         size = len(data)
         start, block_end = self._unpad(flags, data, start, end)
@@ -524,7 +524,7 @@ class Connection(FloodControl):
 
 
 def _no_wake(connection: object) -> None:
-    """Nobody writes the output of a connection that is lost."""
+    """The wake callback of a lost connection, whose output is never written."""
 
 
 _HANDLERS: Final = {

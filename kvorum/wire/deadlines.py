@@ -9,7 +9,7 @@ from typing import Any, Final
 
 SLOTS_PER_S: Final = 100
 
-_STALE_SLOTS: Final = 1000  # abandoned entries of the heap that are put up with
+_STALE_SLOTS: Final = 1000  # stale heap entries tolerated before a sweep
 
 
 class Deadlines:
@@ -20,15 +20,15 @@ class Deadlines:
     def __init__(self) -> None:
         self._buckets: dict[int, dict[Any, Any]] = {}
         self._order: list[int] = []
-        """A heap of slots; those whose bucket is gone are skipped, and swept out when they are many: a client that
-        sets deadlines of hours to calls of microseconds leaves nothing behind."""
+        """A heap of slots. Slots without a bucket are skipped, and swept when they accumulate, so that short calls with
+        long deadlines do not leak memory."""
         self._stale = 0
         self._reported = inf
         self.has_new = False
         """Whether a slot was added that is earlier than the last result of `next_at`."""
 
     def add(self, call: Any, owner: Any, now: float, timeout_s: float) -> int:
-        """The slot of a call that may take `timeout_s` from now; it never ends early and at most 10 ms late."""
+        """Registers a deadline and returns its slot. The call never expires early, and at most 10 ms late."""
         slot = int((now + timeout_s) * SLOTS_PER_S) + 1
         bucket = self._buckets.get(slot)
         if bucket is None:
@@ -40,7 +40,7 @@ class Deadlines:
         return slot
 
     def discard(self, call: Any, slot: int) -> None:
-        """The call has ended."""
+        """Removes a finished call."""
         bucket = self._buckets.get(slot)
         if bucket is None:
             return
@@ -54,7 +54,7 @@ class Deadlines:
                 self._stale = 0
 
     def next_at(self) -> float | None:
-        """When to call `expire`, None while nothing is due ever."""
+        """When to call `expire`; None if there are no deadlines."""
         self.has_new = False
         order = self._order
         while order and order[0] not in self._buckets:
@@ -63,7 +63,7 @@ class Deadlines:
         return order[0] / SLOTS_PER_S if order else None
 
     def expire(self, now: float) -> list[tuple[Any, Any]]:
-        """The calls whose time has come, with their owners."""
+        """The expired calls, with their owners."""
         due: list[tuple[Any, Any]] = []
         while self._order and self._order[0] <= now * SLOTS_PER_S:
             due.extend(self._buckets.pop(heapq.heappop(self._order), {}).items())

@@ -8,7 +8,7 @@ from kvorum.runtime.platforms import SOCKETS_ARE_FILES
 
 
 def plain_descriptor(transport: asyncio.BaseTransport) -> int:
-    """The descriptor to write to beside the transport; -1 where the transport has to encrypt."""
+    """The descriptor for writes that bypass the transport; -1 with TLS."""
     sock: Any = transport.get_extra_info("socket")
     if sock is None or not SOCKETS_ARE_FILES or transport.get_extra_info("ssl_object") is not None:
         return -1
@@ -17,13 +17,13 @@ def plain_descriptor(transport: asyncio.BaseTransport) -> int:
 
 
 def hand_over(descriptor: int, transport: asyncio.Transport, data: bytes) -> bool:
-    """To the kernel at once where nothing waits before it; what it does not take goes to the transport. Returns whether
-    it took all."""
+    """Writes directly to the socket if nothing is buffered, and passes the remainder to the transport. Returns whether
+    the kernel accepted everything."""
     rest: bytes | memoryview = data
     if descriptor >= 0 and not transport.get_write_buffer_size():
         try:
             sent = os.write(descriptor, data)
-        except OSError:  # full, or broken: the transport meets it again, and knows what to do
+        except OSError:  # full or broken: the transport gets the same error and handles it
             sent = 0
         if sent == len(data):
             return True

@@ -19,11 +19,11 @@ class Exchange(Protocol):
 
     method: str
     target: str
-    """Path and query as they came, or an absolute URL."""
+    """The path and query as received, or an absolute URL."""
     headers: list[tuple[bytes, bytes]]
     """The request's header fields; names in lower case."""
     on_disconnect: Callable[[], None] | None
-    """Called once when the client goes before the reply is finished."""
+    """Called once if the client disconnects before the response is finished."""
     on_writable: Callable[[], None] | None
     """Called when `writable` turned true again."""
 
@@ -33,36 +33,35 @@ class Exchange(Protocol):
 
     @property
     def peer_common_name(self) -> str | None:
-        """That of the client's certificate, if it was asked for one."""
+        """The common name of the client certificate, if one was required."""
 
     @property
     def writable(self) -> bool:
-        """False while more waits to be sent than the connection's high-water mark."""
+        """False while queued output exceeds the connection's high-water mark."""
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
-        """Begins to deliver the body: each part as it comes, then its end, also of a body that is empty."""
+        """Calls `on_chunk` for each part of the body, then `on_end`, even if the body is empty."""
 
     def pause_reading(self) -> None:
-        """No more of the body until `resume_reading`."""
+        """Pauses delivery of the body until `resume_reading`."""
 
     def resume_reading(self) -> None:
-        """Ends a pause."""
+        """Resumes delivery of the body."""
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
-        """The whole reply, with its length; a HEAD request gets no body."""
+        """Sends a complete response with its length; a HEAD request gets no body."""
 
     def start(self, status: int, headers: Fields) -> None:
-        """Status and headers of a reply whose length is not known: chunked."""
+        """Starts a chunked response."""
 
     def write(self, chunk: bytes) -> None:
-        """One chunk, sent at once."""
+        """Sends one chunk immediately."""
 
     def finish(self) -> None:
-        """The end of a chunked reply."""
+        """Finishes a chunked response."""
 
     def switch(self, headers: Fields, protocol: asyncio.Protocol) -> bool:
-        """Answers 101 with these headers, and the connection is `protocol`'s from then on; False, and nothing is done,
-        when that cannot be."""
+        """Responds with 101 and hands the connection to `protocol`. Returns False, with no effect, if it cannot."""
 
 
 TEXT: Final = (b"Content-Type", b"text/plain; charset=utf-8")
@@ -106,19 +105,19 @@ class Request:
         return origin is not None and origin.partition("://")[2].lower() != (self.header(b"host") or "").lower()
 
     def respond(self, status: int, headers: Fields, body: bytes) -> None:
-        """Answers with a whole reply."""
+        """Sends a complete response."""
         self.exchange.respond(status, (*self.always, *headers), body)
 
     def text(self, status: int, text: str, *headers: tuple[bytes, bytes]) -> None:
-        """Answers with plain text, as the API's plain errors come."""
+        """Responds with plain text, in the format of the API's plain errors."""
         self.respond(status, (*headers, TEXT, NO_SNIFF), text.encode())
 
     def not_found(self) -> None:
-        """Answers what no path matched (HT20)."""
+        """Responds to a request that matched no route (HT20)."""
         self.text(404, "404 page not found\n")
 
     def only(self, method: str) -> bool:
-        """Whether the request has this method; else it is answered (HT4)."""
+        """Whether the request has this method; if not, rejects it (HT4)."""
         if self.method == method:
             return True
         self.text(405, "Method Not Allowed\n", (b"Allow", method.encode()))

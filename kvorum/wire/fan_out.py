@@ -13,14 +13,14 @@ from kvorum.wire.server_calls import ServerStream
 
 
 def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> list[int]:
-    """Messages with their prefixes, joined, for streams that need nothing else in this turn of the loop.
+    """Writes length-prefixed messages directly to streams that have no other output in this event loop iteration.
 
-    Returns the places of those that were left out, and have to be sent them in the usual way: what a connection has
-    written or holds already in this turn shall take no more than one further write, and windows may be too small.
+    Returns the indexes of the skipped streams, which need the normal send path: their window is too small, or their
+    connection already has output in this iteration and should need at most one more write.
     """
     size = len(framed)
     total = size + frames.HEADER_SIZE
-    if size > frames.DEFAULT_FRAME_SIZE:  # which every peer takes
+    if size > frames.DEFAULT_FRAME_SIZE:  # the frame size that every peer accepts
         return list(range(len(streams)))
     left: list[int] = []
     stream_id = 0
@@ -53,7 +53,7 @@ def write_each(streams: Sequence[ReplyStream], framed: bytes, messages: int) -> 
             frame = frames.pack_head(size << 8, 0, stream_id) + framed
         try:
             sent = os.write(connection.descriptor, frame)
-        except OSError:  # full, or broken: the transport meets it again, and knows what to do
+        except OSError:  # full or broken: the transport gets the same error and handles it
             sent = 0
         shared.sent_bytes += sent
         if sent < total:

@@ -7,9 +7,9 @@ from kvorum.wire.flow import Sender
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ConnectionLimits
 
-_WORK_PER_STREAM: Final = 8  # control frames a new stream pays for
-_WORK_PER_WRITE: Final = 8  # likewise a message sent: grpcio answers each with two WINDOW_UPDATEs and a PING
-_WORK_BYTES: Final = 512  # DATA sent that pays for a control frame
+_WORK_PER_STREAM: Final = 8  # control frames allowed per new stream
+_WORK_PER_WRITE: Final = 8  # per sent message: grpcio responds to each with two WINDOW_UPDATEs and a PING
+_WORK_BYTES: Final = 512  # bytes of sent DATA that allow one control frame
 
 
 class ProtocolViolation(Exception):
@@ -40,7 +40,7 @@ class FloodControl(Sender):
         self.now = now
         self.last_peer_id = 0
         self.next_id = 1
-        """Of the next stream we open (client)."""
+        """The id of the next stream that a client opens."""
         self._control_budget = limits.control_frames_burst
         self._control_time = now
         self._control_credited = 0
@@ -66,7 +66,7 @@ class FloodControl(Sender):
             raise ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
 
     def _charge_reset(self) -> None:
-        """Count a stream that ended before its time."""
+        """Count a prematurely reset stream."""
         earned = (self.now - self._reset_time) * self.limits.resets_per_s
         self._reset_time = self.now
         self._reset_budget = min(self._reset_budget + earned, self.limits.resets_burst) - 1

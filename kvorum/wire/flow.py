@@ -12,7 +12,7 @@ from typing import Any
 from kvorum.wire import frames
 from kvorum.wire.limits import ConnectionLimits
 
-_ROUND_FRAMES = 4  # frames of one stream before the next one's turn
+_ROUND_FRAMES = 4  # frames per stream in one round-robin round
 
 
 class Stream:
@@ -40,12 +40,12 @@ class Stream:
         self.local_closed = False
         self.reading = True
         self.throttled = False
-        """Whether the sender was told to stop and is owed a call when it may go on."""
+        """Whether the sender was paused and must be notified when it can resume."""
         self.queue: deque[bytes | memoryview] | None = None
         self.queue_offset = 0
         self.queued_bytes = 0
         self.tail: bytes | None = None
-        """The frame that ends our side; it follows the queue. Empty: more of a reply will come before it."""
+        """The frame that closes the local side, sent after the queue. Empty while a response is incomplete."""
 
 
 class Sender:
@@ -76,27 +76,27 @@ class Sender:
         """Open streams: values are the subclass's own kind of Stream."""
         self.out: list[bytes | memoryview] = []
         self.dirty = False
-        """Whether the shell knows that there is output; while it is inside `receive` it does."""
+        """Whether the shell knows of pending output; always true during `receive`."""
         self.wake = wake
         self.peer_initial_window = frames.DEFAULT_WINDOW
         self.peer_max_frame = frames.DEFAULT_FRAME_SIZE
         self.congested = False
-        """Whether the socket takes no more: DATA then waits here, where it is bounded and can be dropped."""
+        """Whether the socket is full. DATA is then queued here, where it is bounded and can be dropped."""
         self.queued_bytes = 0
         self.sent_writes = 0
-        """Writes to streams: each is a message, or many joined."""
+        """The number of stream writes, each with one or more messages."""
         self._send_window = frames.DEFAULT_WINDOW
         self._send_granted = frames.DEFAULT_WINDOW
-        # `credit` is what DATA may be sent now: window, turn and socket in one number, so that a reply tests one.
+        # `credit` is the DATA sendable now. It combines window, iteration limit and socket state in one check.
         self.credit = self._credit_given = min(frames.DEFAULT_WINDOW, limits.turn_bytes)
         self.rounds: dict[int, Any] = {}
         """Streams that have something to send and a window, and wait for credit."""
         self._throttled: dict[int, Any] = {}
 
-    # What the subclass does.
+    # Subclass hooks.
 
     def _local_end(self, stream: Any) -> None:
-        """Our side of the stream has ended, all of it is in the output."""
+        """The local side of the stream is closed, and all of its data is in the output."""
         raise NotImplementedError
 
     def _on_writable(self, stream: Any) -> None:
@@ -106,28 +106,28 @@ class Sender:
     # For the shell.
 
     def take(self) -> bytes:
-        """All output so far; starts a new turn. When `unfinished` is true afterwards, call it again next turn."""
+        """Returns all pending output. If `unfinished` is then true, call again in the next loop iteration."""
         out = self.out
         data = b"".join(out)
         out.clear()
         self.dirty = False
-        if self.credit < self.limits.turn_bytes >> 1:  # else enough is left for the next turn
+        if self.credit < self.limits.turn_bytes >> 1:  # otherwise enough remains for the next iteration
             self._renew_credit()
         return data
 
     @property
     def unfinished(self) -> bool:
-        """Whether there is more to send than the last turn's share."""
+        """Whether data remains after the last iteration's limit."""
         return (self.credit > 0 and bool(self.rounds)) or bool(self.out)
 
     def next_turn(self) -> None:
-        """Fill the output with what the last turn left."""
+        """Fills the output with data left over from the last iteration."""
         self.dirty = True
         self._serve_rounds()
         self._call_writable()
 
     def set_congested(self, congested: bool) -> None:
-        """The socket takes nothing more (transport's `pause_writing`), or does again (`resume_writing`)."""
+        """Records the transport's `pause_writing` or `resume_writing`."""
         self.congested = congested
         self._renew_credit()
         if not congested:
@@ -135,7 +135,7 @@ class Sender:
 
     @property
     def sent_data_bytes(self) -> int:
-        """DATA sent in the life of the connection."""
+        """The total DATA bytes sent on this connection."""
         return self._send_granted - self._send_window + self._credit_given - self.credit
 
     # For the subclass.
@@ -179,7 +179,7 @@ class Sender:
         return True
 
     def _send(self, stream: Any, data: bytes | memoryview) -> None:
-        """Octets of DATA: into the output as far as possible, the rest into the stream's queue."""
+        """Writes as much DATA as possible to the output, and queues the rest."""
         self.sent_writes += 1
         size = len(data)
         if stream.queue is None and size <= self.credit and size <= stream.send_window:
@@ -212,7 +212,7 @@ class Sender:
         self._touch()
 
     def _send_tail(self, stream: Any, tail: bytes) -> None:
-        """End our side with this frame, after what is queued."""
+        """Closes the local side with this frame, after the queued data."""
         if stream.queue is None:
             self.out.append(tail)
             stream.local_closed = True
@@ -287,7 +287,7 @@ class Sender:
         low = self.limits.low_water_bytes
         ready = [stream for stream in self._throttled.values() if stream.queued_bytes <= low]
         for stream in ready:
-            # A call may end other streams, or throttle this one again.
+            # The callback may close other streams, or throttle this one again.
             if stream.throttled and self._throttled.pop(stream.id, None) is not None:
                 stream.throttled = False
                 self._on_writable(stream)

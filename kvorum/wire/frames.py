@@ -5,7 +5,7 @@ from struct import Struct
 from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""What a client sends first (section 3.4)."""
+"""The client connection preface (section 3.4)."""
 
 HEADER_SIZE: Final = 9
 
@@ -65,7 +65,7 @@ unpack_head: Final = Struct(">IBI").unpack_from
 """(length << 8 | type, flags, stream id with its reserved bit) of a frame at an offset."""
 
 pack_head: Final = Struct(">IBI").pack
-"""The nine octets before a payload, of the same three numbers."""
+"""Packs the same three numbers into a frame header."""
 
 _pack_u32: Final = Struct(">I").pack
 _pack_reset: Final = Struct(">IBII").pack
@@ -73,7 +73,7 @@ _pack_setting: Final = Struct(">HI").pack
 
 
 def head(kind: int, flags: int, stream_id: int, size: int) -> bytes:
-    """The nine octets before a payload of `size` octets."""
+    """The nine-byte frame header for a payload of `size` bytes."""
     return pack_head(size << 8 | kind, flags, stream_id)
 
 

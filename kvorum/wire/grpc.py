@@ -27,7 +27,7 @@ NO_METADATA: Final[Metadata] = MappingProxyType({})
 MAX_TIMEOUT_S: Final = 99_999_999 * 3600.0
 
 DEADLINE_TEXT: Final = "context deadline exceeded"
-"""What a call that is out of time ends with, on either side."""
+"""The error text for an exceeded deadline, on both client and server."""
 
 _TIMEOUT_UNITS: Final = {0x48: 3600.0, 0x4D: 60.0, 0x53: 1.0, 0x6D: 1e-3, 0x75: 1e-6, 0x6E: 1e-9}  # H M S m u n
 
@@ -54,7 +54,7 @@ def frame_gzip(message: bytes) -> bytes:
 
 
 def gunzip(packed: bytes, limit_bytes: int) -> bytes:
-    """The message inside, at most `limit_bytes` of it ever unpacked; raises MessageFault."""
+    """Decompresses a message, never beyond `limit_bytes`. Raises MessageError."""
     unpacker = zlib.decompressobj(31)
     try:
         message = unpacker.decompress(packed, limit_bytes + 1)
@@ -87,22 +87,22 @@ class MessageReader:
 
     @property
     def held_bytes(self) -> int:
-        """Octets of messages not yet given out."""
+        """Buffered bytes of undelivered messages."""
         return len(self._buffer)
 
     @property
     def missing_bytes(self) -> int:
-        """What the message lacks that has begun, or its prefix."""
+        """The bytes needed to complete the current message or its prefix."""
         held = len(self._buffer)
         size: int = unpack_prefix(self._buffer)[1] if held >= PREFIX_SIZE else 0
         return PREFIX_SIZE + size - held
 
     def feed(self, data: bytes | memoryview) -> None:
-        """Add octets."""
+        """Appends received bytes."""
         self._buffer += data
 
     def next(self) -> bytes | None:
-        """The next message if it is complete; raises MessageFault, as soon as its prefix shows it."""
+        """The next message, if complete. Raises MessageError as soon as an invalid prefix arrives."""
         buffer = self._buffer
         if len(buffer) < PREFIX_SIZE:
             return None
@@ -123,7 +123,7 @@ class ChunkReader(MessageReader):
     __slots__ = ("_consume", "_fault", "_missing", "_taken")
 
     def __init__(self, size_bytes: int, consume: Callable[[bytes | memoryview], None]) -> None:
-        """The first `feed` holds the whole prefix. `consume` ends the call by raising MessageFault."""
+        """The first `feed` must contain the whole prefix. `consume` can fail the call by raising MessageError."""
         self._consume = consume
         self._missing = PREFIX_SIZE + size_bytes
         self._taken = 0
@@ -155,7 +155,7 @@ class ChunkReader(MessageReader):
 
 
 def check_prefix(flag: int, size_bytes: int, limit_bytes: int, *, gzip: bool) -> None:
-    """Raise MessageFault for a prefix that cannot begin a message we take."""
+    """Raises MessageError for an unacceptable message prefix."""
     if flag > 1:
         raise MessageError(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
     if flag and not gzip:
@@ -174,7 +174,7 @@ def parse_timeout(text: bytes) -> float | None:
 
 
 def format_timeout(timeout_s: float) -> bytes:
-    """A grpc-timeout of at most eight digits, rounded up; what is past is 1 nanosecond."""
+    """A grpc-timeout of at most eight digits, rounded up; an expired timeout becomes 1 nanosecond."""
     for unit, per_s in (("n", 1e9), ("u", 1e6), ("m", 1e3), ("S", 1.0), ("M", 1 / 60), ("H", 1 / 3600)):
         count = timeout_s * per_s
         if count <= 99_999_999:
@@ -194,7 +194,7 @@ def encode_text(text: str) -> bytes:
 
 
 def decode_text(raw: bytes) -> str:
-    """The reverse; what is no valid escape stands for itself."""
+    """Decodes grpc-message, leaving invalid escapes unchanged."""
     if b"%" not in raw:
         return raw.decode("utf-8", "replace")
     pieces = raw.split(b"%")
@@ -221,7 +221,7 @@ def decode_metadata(fields: Iterable[hpack.Field]) -> Metadata:
             except binascii.Error:
                 raise ValueError(name) from None
         else:
-            # Values that are no UTF-8 must stay visible as such (`invalid client api version`), hence the escapes.
+            # Surrogate escapes keep invalid UTF-8 detectable (`invalid client api version`).
             values = (raw_value.decode("utf-8", "surrogateescape"),)
         metadata[name] = metadata[name] + values if name in metadata else values
     return MappingProxyType(metadata) if metadata else NO_METADATA
@@ -233,9 +233,9 @@ def _decode_bin(text: bytes) -> bytes:
 
 
 def encode_metadata(metadata: Mapping[str, str | bytes | Iterable[str | bytes]]) -> list[hpack.Field]:
-    """Header fields of custom metadata; a name that ends in -bin takes bytes.
+    """Encodes custom metadata as header fields; a name that ends in -bin takes bytes.
 
-    Raises ValueError for a name or a value that HTTP/2 cannot carry, or a name that gRPC keeps for itself.
+    Raises ValueError for a name or value that is invalid in HTTP/2, or a name that gRPC reserves.
     """
     fields = []
     for name, given in metadata.items():

@@ -48,7 +48,7 @@ class HttpRequest(NamedTuple):
     method: bytes
     target: bytes
     fields: tuple[hpack.Field, ...]
-    """Without pseudo-header fields; `host` is there when the request has an authority."""
+    """Excludes pseudo-header fields; includes `host` if the request has an authority."""
 
 
 class Head:
@@ -74,16 +74,16 @@ class Head:
     timeout_s: float | None
     """grpc-timeout, from the arrival of the request."""
     gzip: bool
-    """Whether the request says grpc-encoding: gzip; the reply then is gzip too."""
+    """Whether the request has grpc-encoding: gzip; the response then uses gzip too."""
     route: object
-    """What the server's table has for the path."""
+    """The routing table's entry for the path."""
     malformed: bool
-    """No valid HTTP/2 request (RFC 9113, section 8.1.1): a stream error PROTOCOL_ERROR."""
+    """An invalid HTTP/2 request (RFC 9113, section 8.1.1), which gets the stream error PROTOCOL_ERROR."""
     trailers: bool
-    """A valid block without pseudo-header fields: what may end a request stream."""
+    """A valid block without pseudo-header fields, which may end a request stream."""
     refusal: Rejection | None
     http: HttpRequest | None
-    """The request, where `refusal` is that its content type is not gRPC's."""
+    """The plain HTTP request, if `refusal` is for a non-gRPC content type."""
 
     def with_timeout(self, text: bytes) -> "Head":
         """The same request with this grpc-timeout."""
@@ -125,9 +125,9 @@ def _valid(name: bytes, value: bytes) -> bool:
 
 
 def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], object]) -> Head:
-    """The head of a request block; None: it was above the size limit. `routes` gives what serves a path, or a Refusal.
+    """Parses request headers; `fields` is None if they were too large. `routes` maps a path to a route or Rejection.
 
-    Errors are in the head: `malformed`, or `refusal` with the status that grpc-go answers.
+    Errors are returned in the head: `malformed`, or `refusal` with the status that grpc-go uses.
     """
     head = Head.__new__(Head)
     head.path = head.authority = ""

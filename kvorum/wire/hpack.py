@@ -25,16 +25,16 @@ class HeaderField:
         self.name = name
         self.value = value
         self.size = len(name) + len(value) + ENTRY_OVERHEAD
-        """Octets it counts (section 4.1)."""
+        """The entry size in octets (section 4.1)."""
 
 
 Key = tuple[HeaderField, ...]
 
 DEFAULT_TABLE_SIZE: Final = 4096
-"""SETTINGS_HEADER_TABLE_SIZE as it stands before any SETTINGS frame (RFC 9113, section 6.5.2)."""
+"""The initial value of SETTINGS_HEADER_TABLE_SIZE (RFC 9113, section 6.5.2)."""
 
 ENTRY_OVERHEAD: Final = 32
-"""Octets an entry counts beyond its strings (section 4.1)."""
+"""The per-entry overhead in octets (section 4.1)."""
 
 _STATIC_COUNT: Final = len(STATIC_TABLE)
 _STATIC_BY_FIELD: Final = {field: index for index, field in reversed(list(enumerate(STATIC_TABLE, 1)))}
@@ -120,17 +120,17 @@ class Decoder:
         self._interned: dict[Field, HeaderField] = {}
         self._size = 0
         self.changed = False
-        """Whether the last block changed the table, so that other blocks no longer mean what they meant."""
+        """Whether the last block changed the dynamic table, which invalidates cached blocks."""
         self.varying_value: bytes | None = None
         """Value of the varying field in the last block."""
 
     @property
     def table_size(self) -> int:
-        """Octets the dynamic table counts now (section 4.1)."""
+        """The current size of the dynamic table in octets (section 4.1)."""
         return self._size
 
     def decode(self, block: bytes) -> Key:
-        """Key of a whole header block; raises HpackError, after which the connection is lost."""
+        """Decodes a header block into its key. Raises HpackError, which is fatal for the connection."""
         self.changed = False
         self.varying_value = None
         entries = self._entries
@@ -180,7 +180,7 @@ class Decoder:
                         name = varying  # one object, so that names compare by identity
                 value, pos = _string(block, pos)
                 if name is varying and self.varying_value is None:
-                    # It rarely comes again: not worth interning, and no part of the key.
+                    # The value rarely repeats, so it is neither interned nor part of the key.
                     self.varying_value = value
                     entry = HeaderField(name, value)
                 else:
@@ -203,7 +203,7 @@ class Decoder:
         return [(entry.name, entry.value) for entry in key]
 
     def _intern(self, name: bytes, value: bytes) -> HeaderField:
-        """The one object of this field; long ones, and those of a peer that has too many, get a new one each time."""
+        """The interned field. Long fields, and those beyond the per-peer limit, get a new object each time."""
         interned = self._interned
         entry = interned.get((name, value))
         if entry is None:
@@ -333,7 +333,7 @@ class Encoder:
             index = self._newest + 62 - number if number is not None else 0
         size = len(name) + len(value) + ENTRY_OVERHEAD
         if size > self._size_limit // 2:
-            # One entry of more than half the table would push out what every block repeats.
+            # An entry larger than half the table would evict the fields that every block repeats.
             return encode_integer(index, 4, 0) + (b"" if index else encode_string(name)) + encode_string(value)
         literal = encode_integer(index, 6, 0x40) + (b"" if index else encode_string(name)) + encode_string(value)
         self._evict(self._size_limit - size)

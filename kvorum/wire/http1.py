@@ -20,16 +20,16 @@ Headers = Sequence[tuple[bytes, bytes]]
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
-_GATHERED_BYTES = 64 * 1024  # joined into one write; a turn that brings more is written in several
-_PIPELINED_BYTES = 64 * 1024  # held while an exchange is open; then the socket is not read
-_CLOSE_LINGER_S = 2.0  # for the client to read the reply to a request that was not read to its end
+_GATHERED_BYTES = 64 * 1024  # the most output coalesced into one write
+_PIPELINED_BYTES = 64 * 1024  # buffered during an exchange; beyond this, reading pauses
+_CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read request
 
 
 class Http1Handler(Protocol):
     """Handles HTTP requests."""
 
     def handle(self, exchange: "Http1Exchange") -> None:
-        """A request's headers have arrived. The handler answers now or later; called once per request."""
+        """Called once per request, when its headers arrive. The handler may respond now or later."""
 
 
 class Http1Exchange:
@@ -57,7 +57,7 @@ class Http1Exchange:
         self._connection: Http1Connection | None = connection
         self.method = request.method.decode("ascii")
         self.target = request.target.decode("latin-1")
-        """Path and query as they came."""
+        """The path and query as received."""
         self.headers: list[tuple[bytes, bytes]] = list(request.headers)
         """Names in lower case."""
         names = dict(self.headers)
@@ -67,7 +67,7 @@ class Http1Exchange:
         self.started = False
         """Whether a status has been sent."""
         self.ended = False
-        """Whether the reply is finished, or can no longer be: nothing of the exchange reaches the client now."""
+        """Whether the response is finished or aborted; further output is dropped."""
         self._on_chunk: Callable[[bytes], None] | None = None
         self._on_end: Callable[[], None] | None = None
 
@@ -101,7 +101,7 @@ class Http1Exchange:
             self._connection.want_body()
 
     def pause_reading(self) -> None:
-        """Stop the body; the socket is not read meanwhile."""
+        """Pauses delivery of the body and reading from the socket."""
         if self._connection is not None:
             self._connection.pause(body=True)
 
@@ -110,7 +110,7 @@ class Http1Exchange:
             self._connection.resume(body=True)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """The whole reply."""
+        """Sends a complete response."""
         if self.ended or self._connection is None:
             return
         assert not self.started
@@ -128,7 +128,7 @@ class Http1Exchange:
         self._connection.send_head(status, headers)
 
     def write(self, chunk: bytes) -> None:
-        """One part of the body, sent at once."""
+        """Sends part of the body immediately."""
         if not self.ended and self._connection is not None:
             self._connection.send_chunk(chunk)
 
@@ -138,9 +138,9 @@ class Http1Exchange:
             self._finish()
 
     def switch(self, headers: Headers, protocol: asyncio.Protocol) -> bool:
-        """Answer 101 with these headers and hand the transport to another protocol (WebSocket, for one); its
-        `connection_made` is called first. False, and nothing done, when the request does not ask for an upgrade or
-        has a body, or the client is gone."""
+        """Responds with 101 and hands the transport to another protocol, such as WebSocket, calling its
+        `connection_made` first. Returns False, with no effect, if the request is not an upgrade or has a body, or the
+        client has disconnected."""
         connection = self._connection
         if connection is None or self.has_body or self.header(b"upgrade") is None:
             return False
@@ -163,7 +163,7 @@ class Http1Exchange:
         return self._on_chunk is not None
 
     def feed(self, chunk: bytes) -> None:
-        """A part of the body."""
+        """Delivers part of the body."""
         if self._on_chunk is not None:
             self._on_chunk(chunk)
 
@@ -174,7 +174,7 @@ class Http1Exchange:
             on_end()
 
     def lose(self) -> None:
-        """The client is gone."""
+        """The client has disconnected."""
         on_disconnect = self.on_disconnect
         if not self.ended:
             self._release()
@@ -216,7 +216,7 @@ class Http1Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._time = self._loop.time
         self._waiting_since = accepted_at
-        """When the client last moved, while it is the client's turn."""
+        """The time of the client's last activity, while the server is waiting for it."""
         self._first = True
         self._out: list[bytes] = []
         self._out_bytes = 0
@@ -240,7 +240,7 @@ class Http1Connection(asyncio.Protocol):
         self._receive(data)
 
     def eof_received(self) -> bool:
-        # A client that half-closes after its request may still want the reply; one with a stream open has left.
+        # A half-close after a request still allows a response; with a stream open, it is a disconnect.
         if self._successor is not None:
             return bool(self._successor.eof_received())
         exchange = self._exchange
@@ -278,7 +278,7 @@ class Http1Connection(asyncio.Protocol):
     # From the server.
 
     def tick(self, now: float) -> None:
-        """Look at the clock; called about once a second."""
+        """Checks timeouts; called about once a second."""
         if self._successor is not None:
             return
         if self._close_by is not None:
@@ -340,7 +340,7 @@ class Http1Connection(asyncio.Protocol):
         self._write(connection.send(reply))
         self._flush()
         self._successor = successor
-        if any(self._paused.values()):  # by what was pipelined behind an earlier request
+        if any(self._paused.values()):  # paused by data pipelined behind an earlier request
             self._paused = {"body": False, "pipeline": False}
             self._transport.resume_reading()
         successor.connection_made(self._transport)
@@ -365,14 +365,14 @@ class Http1Connection(asyncio.Protocol):
             self._waiting_since = self._time()
             self._pump()
 
-    # Within.
+    # Internals.
 
     def _body_is_due(self) -> bool:
         """Whether the client has not sent all of its request's body."""
         return self._h11.their_state is h11.SEND_BODY
 
     def _waits_for_body(self) -> bool:
-        """Whether it is the client's turn: the handler wants more of the body."""
+        """Whether the handler is waiting for more of the body."""
         exchange = self._exchange
         return exchange is not None and exchange.reads_body and not self._paused["body"] and self._body_is_due()
 
@@ -385,7 +385,7 @@ class Http1Connection(asyncio.Protocol):
         self._pump()
 
     def _pump(self) -> None:
-        """Take what h11 has, as far as the exchange wants it."""
+        """Processes h11 events for as long as the exchange accepts them."""
         if self._pumping:
             return
         self._pumping = True
@@ -407,7 +407,7 @@ class Http1Connection(asyncio.Protocol):
             self.resume(body=False)
 
     def _step(self) -> bool:
-        """One event; False when nothing more can be done now."""
+        """Processes one event; False if no progress is possible now."""
         connection = self._h11
         exchange = self._exchange
         if self._paused["body"]:
@@ -431,7 +431,7 @@ class Http1Connection(asyncio.Protocol):
             self._handler.handle(self._exchange)
         elif isinstance(event, h11.Data):
             if exchange is None:
-                # The reply is out; the rest of the body is read so that the connection can go on.
+                # The response is sent; discard the rest of the body so that the connection can be reused.
                 self._discarded_bytes += len(event.data)
                 if self._discarded_bytes > self._limits.http1_body_bytes:
                     self._close()
@@ -450,7 +450,7 @@ class Http1Connection(asyncio.Protocol):
         return True
 
     def _refuse(self, status: int, text: str) -> None:
-        """Answer a request that cannot be served, if no answer has begun, and close."""
+        """Sends an error, unless a response has started, and closes."""
         exchange, self._exchange = self._exchange, None
         if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             body = text.encode() + b"\n"
@@ -463,7 +463,7 @@ class Http1Connection(asyncio.Protocol):
         self._close()
 
     def _close(self) -> None:
-        """End our side; unread input would otherwise make the kernel drop the reply."""
+        """Half-closes the connection: a full close with unread input would make the kernel drop the response."""
         if self._close_by is not None or self._transport.is_closing():
             return
         self._flush()
@@ -477,8 +477,8 @@ class Http1Connection(asyncio.Protocol):
             self._transport.close()
 
     def _write(self, data: bytes | None) -> None:
-        """Output of this turn: a status with what follows it leaves in one write, so that a client which reads once has
-        the whole answer, and the network one packet."""
+        """Coalesces this loop iteration's output, so that status and body leave in one packet and a client gets the
+        whole response in one read."""
         if not data:
             return
         self._out.append(data)
@@ -494,7 +494,7 @@ class Http1Connection(asyncio.Protocol):
         self._flush()
 
     def _flush(self) -> None:
-        """Give the transport what is gathered."""
+        """Passes the coalesced output to the transport."""
         out, self._out = self._out, []
         size, self._out_bytes = self._out_bytes, 0
         if not out or self._transport.is_closing():

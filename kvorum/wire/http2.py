@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 Headers = Sequence[tuple[bytes, bytes]]
 
 _CONNECTION_FIELDS: Final = frozenset((b"connection", b"keep-alive", b"transfer-encoding", b"upgrade"))
-"""What a handler may say to HTTP/1.1, and nobody in HTTP/2 (RFC 9113, section 8.2.2)."""
+"""Connection-specific fields, valid in HTTP/1.1 but forbidden in HTTP/2 (RFC 9113, section 8.2.2)."""
 
 
 class Http2Handler(Protocol):
     """Handles HTTP requests."""
 
     def handle(self, exchange: "Http2Exchange") -> None:
-        """A request's headers have arrived. The handler answers now or later; called once per request."""
+        """Called once per request, when its headers arrive. The handler may respond now or later."""
 
 
 class HeldBody:
@@ -71,18 +71,18 @@ class Http2Exchange(Stream):
         self.started = False
         self.reading = False
         self.reader = HeldBody()
-        self.slot = 0  # a deadline is the handler's affair
+        self.slot = 0  # the handler enforces any deadline
         self._on_chunk: Callable[[bytes], None] | None = None
         self._on_end: Callable[[], None] | None = None
 
     @property
     def answered(self) -> bool:
-        """Whether the client has got, or is getting, an answer."""
+        """Whether the response has started."""
         return self.started
 
     @property
     def ended(self) -> bool:
-        """Whether the reply is finished, or can no longer be: nothing of the exchange reaches the client now."""
+        """Whether the response is finished or aborted; further output is dropped."""
         return self.local_closed or self.tail is not None
 
     @property
@@ -97,7 +97,7 @@ class Http2Exchange(Stream):
 
     @property
     def writable(self) -> bool:
-        """False above the high-water mark, or while the socket takes nothing: `on_writable` will be called then."""
+        """False above the high-water mark or while the socket is full; `on_writable` is then called later."""
         if self.ended or self.throttled:
             return False
         if self._connection.congested:
@@ -112,11 +112,11 @@ class Http2Exchange(Stream):
         self.resume_reading()
 
     def pause_reading(self) -> None:
-        """Stop the body; at most the stream's window is held meanwhile."""
+        """Pauses delivery of the body; at most one stream window is buffered."""
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Go on with what is held and what comes."""
+        """Resumes delivery, starting with buffered data."""
         if self._on_chunk is not None and not self.reading:
             self.reading = True
             self._give()
@@ -124,7 +124,7 @@ class Http2Exchange(Stream):
                 self._connection.replenish(self)
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """The whole reply."""
+        """Sends a complete response."""
         if not self.ended:
             self.start(status, [*headers, (b"content-length", b"%d" % len(body))])
             self.write(body)
@@ -141,7 +141,7 @@ class Http2Exchange(Stream):
         self._connection.send_http_headers(self, hpack.encode_stateless(fields))
 
     def write(self, chunk: bytes) -> None:
-        """One part of the body, sent at once."""
+        """Sends part of the body immediately."""
         if self.ended or not chunk or self.method == "HEAD":
             return
         connection = self._connection
@@ -157,7 +157,7 @@ class Http2Exchange(Stream):
             self._connection.send_tail(self, frames.head(frames.DATA, frames.END_STREAM, self.id, 0))
 
     def switch(self, _headers: Headers, _protocol: "asyncio.Protocol") -> bool:
-        """Never: HTTP/2 has no upgrade, and a WebSocket over it (RFC 8441) is not offered."""
+        """Always False: HTTP/2 has no upgrade, and WebSocket over HTTP/2 (RFC 8441) is not supported."""
         return False
 
     # For the connection.
@@ -187,7 +187,7 @@ class Http2Exchange(Stream):
             on_disconnect()
 
     def _give(self) -> None:
-        """Hand over what is held, then the end."""
+        """Delivers the buffered data, then the end of the body."""
         held = self.reader
         while self.reading and held.parts and self._on_chunk is not None:
             part = held.parts.pop(0)
@@ -200,7 +200,7 @@ class Http2Exchange(Stream):
                 on_end()
 
     def _abort(self) -> None:
-        """The client sends or leaves unread more than we hold."""
+        """Aborts an exchange that exceeds the input or output buffer limit."""
         on_disconnect = self.on_disconnect
         self._release()
         self._connection.reset_http(self, ErrorCode.ENHANCE_YOUR_CALM)

@@ -52,8 +52,8 @@ def _build_tree() -> tuple[list[list[int]], frozenset[int]]:
 
 _NODES, _ENDINGS = _build_tree()
 
-# One step consumes an octet: (node << 8 | octet) -> (next node << 8, symbols that became complete). Filled as octets
-# are met: all 65,536 steps would take 60 ms to build and 9 MB, a server meets some hundreds. An octet costs 55 ns.
+# One step consumes an octet in 55 ns: (node << 8 | octet) -> (next node << 8, completed symbols). Filled lazily: all
+# 65,536 steps would take 60 ms and 9 MB to build, and a server needs a few hundred.
 _STEPS: Final[dict[int, tuple[int, bytes]]] = {}
 
 
@@ -85,7 +85,7 @@ def decode(coded: bytes) -> bytes:
             node, symbols = steps[node | octet]
             append(symbols)
     except KeyError:
-        # A step not met before: those already made are as good as when they were taken.
+        # Cache miss: keep the steps so far and continue from there.
         for octet in coded[len(pieces) :]:
             position = node | octet
             node, symbols = steps.get(position) or _step(position)

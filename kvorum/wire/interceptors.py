@@ -30,7 +30,7 @@ class ObservedSink:
 
     @property
     def context(self) -> Any:
-        """What those who serve a connection note there."""
+        """The handlers' per-connection state."""
         return self._sink.context
 
     @context.setter
@@ -38,7 +38,7 @@ class ObservedSink:
         self._sink.context = value
 
     def reply(self, token: int, message: bytes) -> object:
-        """The call succeeded, if its client is still there."""
+        """Completes the call with OK, if its client is still connected."""
         return self._answered(self._sink.reply(token, message), 0, "")
 
     def reply_piece(self, token: int, piece: memoryview, is_last: bool) -> None:
@@ -49,7 +49,7 @@ class ObservedSink:
             self._answered(is_open, 0, "")
 
     def fail(self, token: int, code: int, text: str) -> object:
-        """The call ended with a gRPC status."""
+        """Fails the call with a gRPC status."""
         return self._answered(self._sink.fail(token, code, text), code, text)
 
     def _answered(self, taken: object, code: int, text: str) -> object:

@@ -10,8 +10,8 @@ from kvorum.wire.limits import ServerLimits
 
 _PING_STRIKES: Final = 2
 _IDLE_PING_GAP_S: Final = 7200.0
-_DRAIN_PING_TIMEOUT_S: Final = 5.0  # then the peer has had time enough to see the first GOAWAY
-_DRAIN_IDLE_TIMEOUT_S: Final = 0.5  # without a call: who reads only with the next one says nothing, and holds up a stop
+_DRAIN_PING_TIMEOUT_S: Final = 5.0  # enough for the peer to see the first GOAWAY
+_DRAIN_IDLE_TIMEOUT_S: Final = 0.5  # an idle client may not read until its next call, and would delay shutdown
 _DRAIN_PING: Final = b"kv-drain"
 _SPENT_ID: Final = frames.MAX_STREAM_ID - 2**27  # the other 67 million calls last for minutes at any speed
 _ALIVE_PING: Final = b"kv-alive"
@@ -46,12 +46,12 @@ class KeepaliveConnection(Connection):
     )
 
     def __init__(self, limits: ServerLimits, wake: Callable[[Any], None], now: float) -> None:
-        self.server_limits = limits  # the first frame tells some of them
+        self.server_limits = limits  # the initial SETTINGS frame advertises some of them
         super().__init__(limits, wake, now)
         self.draining = False
         self._accepted_at = now
         self._recent_id = self._aged_id = 0
-        """Last stream ids of the last tick and of the one before: what is open since then has lived for a second."""
+        """The highest stream ids at the last two ticks. Streams up to the older one have been open for a second."""
         self._idle_since: float | None = now
         self._pinged_at: float | None = None
         self._last_ping_at = float("-inf")
@@ -65,7 +65,7 @@ class KeepaliveConnection(Connection):
     # For the shell.
 
     def tick(self, now: float) -> None:
-        """Look at the clock; called about once a second."""
+        """Checks timeouts; called about once a second."""
         if self.closed:
             return
         self.now = now
@@ -103,10 +103,11 @@ class KeepaliveConnection(Connection):
             self.drain(b"max_idle")
 
     def drain(self, text: bytes = b"graceful_stop") -> None:
-        """Begin to end the connection: nothing that is under way is lost.
+        """Starts a graceful shutdown that loses no call in flight.
 
-        Two steps, since a GOAWAY crosses requests that are on their way (RFC 9113, section 6.8): first one that names
-        no stream, with a PING; when that is acknowledged the peer has seen it, and the second names the last stream.
+        A GOAWAY can cross requests in transit, so there are two (RFC 9113, section 6.8). The first excludes no stream
+        and is followed by a PING. Its ACK shows that the peer has seen the GOAWAY; the second then names the last
+        stream.
         """
         if self.draining or self.closed:
             return
@@ -129,10 +130,10 @@ class KeepaliveConnection(Connection):
 
     @property
     def silent(self) -> bool:
-        """Whether nothing has come since the client was told to go."""
+        """Whether the client has sent nothing since the GOAWAY."""
         return self._drain_began_at is not None and self.last_received <= self._drain_began_at
 
-    # What the core calls.
+    # Hooks of the base class.
 
     def _on_ping(self, payload: bytes) -> None:
         self._send_bdp_ack()
@@ -155,7 +156,7 @@ class KeepaliveConnection(Connection):
             self.out.append(frames.ping(BDP_PING, ack=True))
 
     def _count_ping(self) -> None:
-        """Keepalive enforcement: pings without work between them may come only so often."""
+        """Keepalive enforcement: limits the rate of pings with no work between them."""
         least_gap = self.server_limits.keepalive_min_time_s
         if least_gap is None:
             return

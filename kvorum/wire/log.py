@@ -7,7 +7,7 @@ class Log(Protocol):
     """A server's `Logger`, or an adapter to a program's logging."""
 
     def info(self, msg: str, **fields: object) -> None:
-        """Something has changed."""
+        """Logs a state change."""
 
     def warn(self, msg: str, **fields: object) -> None:
-        """Something is wrong."""
+        """Logs a problem."""

@@ -62,14 +62,13 @@ class ReplyHead:
     too_large: bool
     """The block was above the size limit; nothing else is known of it."""
     begins: bool
-    """These are the headers before messages, and nothing is wrong with them: known once for all calls, it spares each
-    five comparisons."""
+    """Whether these are valid initial headers. Precomputed, which saves five comparisons per call."""
     ends: bool
-    """Likewise for trailers."""
+    """Whether these are valid trailers."""
 
 
 def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
-    """The head of a block; None: it was above the size limit."""
+    """Parses response headers or trailers; `fields` is None if they exceeded the size limit."""
     head = ReplyHead()
     head.http_status = head.status = head.unknown_encoding = None
     head.text = ""
@@ -115,5 +114,5 @@ def code_of_http(http_status: int) -> Code:
 
 
 def code_of_reset(code: int) -> Code:
-    """The gRPC code for a RST_STREAM of the server's."""
+    """The gRPC code for the server's RST_STREAM."""
     return _CODE_OF_RESET.get(ErrorCode(code), Code.INTERNAL) if 0 <= code <= 0xD else Code.INTERNAL

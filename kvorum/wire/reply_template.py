@@ -17,7 +17,7 @@ class ReplyTemplate(NamedTuple):
     """The layout of a received response. It is valid until another header block is decoded."""
 
     begin: bytes
-    """What comes before the stream's number: length, type and flags of HEADERS."""
+    """The bytes before the stream id: length, type and flags of HEADERS."""
     block: bytes
     unpack: Callable[[bytes, int], tuple[Any, ...]]
     """Gives (begin, stream, block, length and type of DATA, its flags, its stream, compressed, size of message)."""
@@ -32,8 +32,8 @@ class ReplyTemplate(NamedTuple):
 
 
 def form_of(data: bytes, heads: Mapping[bytes, ReplyHead]) -> ReplyTemplate | None:
-    """That of the reply which `data` begins with; None if it is not all there, or not the usual one. `heads` are the
-    blocks whose meaning is known."""
+    """The template of the response at the start of `data`; None if it is incomplete or unusual. `heads` is the cache of
+    parsed header blocks."""
     blocks = []
     at = 0
     for kind, flags in ((frames.HEADERS, frames.END_HEADERS), (frames.DATA, 0), (frames.HEADERS, TRAILERS)):

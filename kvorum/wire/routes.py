@@ -29,13 +29,13 @@ class StreamHandler(Protocol):
     """The synchronous callbacks of a streaming method."""
 
     def on_message(self, message: bytes) -> None:
-        """One message of the client's, in order."""
+        """Receives the client's next message."""
 
     def on_half_close(self) -> None:
         """The client has sent its last message."""
 
     def on_cancel(self, reason: CancelReason) -> None:
-        """The stream ended before `end()`; called once, and nothing after it."""
+        """Called once if the stream closes before `end()`; no callback follows."""
 
     def on_writable(self) -> None:
         """`writable` is true again after it was false."""
@@ -50,26 +50,26 @@ class ReplyStream(Protocol):
         ...
 
     def send(self, message: bytes, /) -> None:
-        """One message."""
+        """Sends one message."""
 
     def send_framed(self, framed: bytes, messages: int, /) -> None:
-        """Messages with their prefixes, joined."""
+        """Sends concatenated length-prefixed messages."""
 
     def end(self, code: int, text: str, /) -> None:
         """Ends the stream."""
 
     def pause_reading(self) -> None:
-        """No more `on_message`."""
+        """Pauses `on_message`."""
 
     def resume_reading(self) -> None:
-        """Go on."""
+        """Resumes `on_message`."""
 
 
 UnaryHandler = Callable[["ServerConnection", int, Head, bytes], None]
-"""(connection, stream id, head, message). Answers now or later by `connection.reply` or `connection.fail`."""
+"""(connection, stream id, head, message). Responds now or later with `connection.reply` or `connection.fail`."""
 
 StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
-"""Called when the request's headers have arrived. May already end the stream; then there need be no handler."""
+"""Called when the request's headers arrive. If it closes the stream, it need not return a handler."""
 
 
 class Route:
@@ -83,10 +83,10 @@ class Route:
         self.received = 0
         """Messages from clients."""
         self.sent = 0
-        """Messages to clients, without those of unary calls that ended well: see `sent_messages`."""
+        """Messages to clients, excluding successful unary responses: see `sent_messages`."""
         self.ok = 0
         self.failed: dict[int, int] = {}
-        """Calls by the gRPC code they ended with, other than OK. Cancelled by the client: CANCELLED."""
+        """Failed calls by gRPC code. A client's cancellation counts as CANCELLED."""
 
     @property
     def sent_messages(self) -> int:
@@ -108,7 +108,7 @@ class UnaryRoute(Route):
 
     @property
     def sent_messages(self) -> int:
-        """Messages to clients: each call that ended well sent one."""
+        """Messages to clients: one per successful call."""
         return self.ok
 
 
@@ -129,7 +129,7 @@ class RequestContext:
 
     def __init__(self) -> None:
         self.has_more = False
-        """Whether more octets came behind it, most likely other requests. False also where that is not known."""
+        """Whether more input follows this request, most likely other requests. False if unknown."""
 
 
 class ServerShared:
@@ -148,17 +148,17 @@ class ServerShared:
         self.limits = limits
         self.arrival = arrival if arrival is not None else RequestContext()
         self.http = http
-        """Serves the requests that are not gRPC; None: they are refused."""
+        """The handler for non-gRPC requests; None rejects them."""
         self.deadlines = Deadlines()
         self.sent_bytes = 0
         self.turn = 0
-        """Grows each time when the connections' output is written."""
+        """Incremented each time the connections' output is flushed."""
         self.routes: dict[str, Route] = {path: UnaryRoute(path, handler) for path, handler in unary.items()}
         self.routes.update({path: StreamRoute(path, open_stream) for path, open_stream in streams.items()})
         self.services = {route.service for route in self.routes.values()}
 
     def find(self, path: str) -> Route | Rejection:
-        """What serves a path."""
+        """Looks up the route for a path."""
         route = self.routes.get(path)
         if route is not None:
             return route

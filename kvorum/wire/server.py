@@ -26,7 +26,7 @@ from kvorum.wire.sockets import prepare
 from kvorum.wire.tls import guard
 
 _TICK_S = 1.0
-_LINGER_S = 2.0  # for the peer to read our last words before the socket is closed under it
+_LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read take all of it
 _GOAWAY_POLL_S = 0.005
 _WRITE_HIGH = 256 * 1024
@@ -64,11 +64,11 @@ class Server:
         self.connections_refused = 0
         self.bytes_received = 0
 
-    # Counts.
+    # Metrics.
 
     @property
     def routes(self) -> Mapping[str, Route]:
-        """Counts of each method, by path."""
+        """Each method's counters, by path."""
         return self._shared.routes
 
     @property
@@ -91,11 +91,11 @@ class Server:
         return AcceptedProtocol(self)
 
     def gather(self) -> None:
-        """Optional, where handlers are about to answer and `flush` follows at once: no other need be planned."""
+        """Optional, before responses that `flush` follows immediately: no other flush is scheduled for them."""
         self._flush_scheduled = True
 
     def flush(self) -> None:
-        """Write what handlers have answered since. Optional: it happens in the next turn of the loop anyway."""
+        """Writes pending responses now instead of in the next event loop iteration."""
         self._flush_scheduled = False
         self._shared.turn += 1
         dirty = self._dirty
@@ -125,7 +125,7 @@ class Server:
                 protocol.drain()
 
     async def shutdown(self, grace_s: float) -> None:
-        """Tell clients to go, wait for their calls for up to `grace_s`, then close all. Close the listeners first."""
+        """Send GOAWAY, wait up to `grace_s` for open calls, then close all connections. Close the listeners first."""
         self._drain()
         if self._protocols:
             self._all_closed = self._loop.create_future()
@@ -147,7 +147,7 @@ class Server:
         return self._shared
 
     def add(self, protocol: "ServedProtocol") -> bool:
-        """Register a connection; False when there is no room for it."""
+        """Registers a connection; False at the connection limit."""
         limit = self.limits.connections
         if self._stopping or (limit is not None and len(self._protocols) >= limit):
             self.connections_refused += 1
@@ -214,7 +214,7 @@ class AcceptedProtocol(asyncio.Protocol):
         self._added = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclasses of asyncio's, but have the same methods.
+        # uvloop's transports do not subclass asyncio's, but have the same methods.
         self._transport = cast(asyncio.Transport, transport)
         prepare(transport, self._server.limits.unsent_bytes)
         self._accepted_at = asyncio.get_running_loop().time()
@@ -322,7 +322,7 @@ class GrpcProtocol(asyncio.Protocol):
         self._server.flush()
 
     def write(self) -> None:
-        """Give this turn's output to the kernel, and what it does not take to the transport."""
+        """Writes pending output to the socket, and passes the remainder to the transport."""
         connection = self.connection
         descriptor = connection.descriptor
         if descriptor < 0 and (self._transport.is_closing() or self._close_by is not None):
@@ -339,7 +339,7 @@ class GrpcProtocol(asyncio.Protocol):
             else:
                 try:
                     sent = os.write(descriptor, data) if descriptor >= 0 else 0
-                except OSError:  # full, or broken: the transport meets it again, and knows what to do
+                except OSError:  # full or broken: the transport gets the same error and handles it
                     sent = 0
                 if sent < len(data):
                     self._hand_over(data, sent)
@@ -349,7 +349,7 @@ class GrpcProtocol(asyncio.Protocol):
             self._say_goodbye()
 
     def _hand_over(self, data: bytes, sent: int) -> None:
-        """Give the transport what the kernel has not taken, or all if the transport held something before."""
+        """Passes the unwritten remainder to the transport, or all data if the transport was already buffering."""
         connection = self.connection
         if connection.descriptor >= 0:
             connection.descriptor = -1
@@ -380,7 +380,7 @@ class GrpcProtocol(asyncio.Protocol):
             self.write()
 
     def _check_backlog(self) -> None:
-        """The socket was full before this, or is now: see what piles up."""
+        """Enforces the backlog limits after a write to a full socket."""
         limits = self._server.limits
         if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + limits.control_backlog_bytes:
             self._transport.abort()
@@ -389,7 +389,7 @@ class GrpcProtocol(asyncio.Protocol):
             self._transport.pause_reading()
 
     def _say_goodbye(self) -> None:
-        """End our side; the peer gets a moment to read why before the socket goes."""
+        """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
             self._close_by = self._time() + _LINGER_S
             self.connection.descriptor = -1

@@ -19,7 +19,7 @@ class UnaryCall(Stream):
     __slots__ = ("gone", "head", "message", "reader", "route", "slot")
 
     gone: Callable[[], None]
-    """Set for calls that may wait for long alone, so that the others need not pay for it."""
+    """Set only for calls that may wait long, so that other calls avoid the cost."""
 
     def __init__(self, stream_id: int, send_window: int, recv_window: int, head: Head, route: UnaryRoute) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
@@ -42,7 +42,7 @@ class UnaryCall(Stream):
 
     @property
     def answered(self) -> bool:
-        """Whether the client has got, or is getting, an answer."""
+        """Whether the response has started."""
         return self.tail is not None
 
     def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
@@ -56,7 +56,7 @@ class UnaryCall(Stream):
         self._gather(connection, data, start, end, end_stream)
 
     def _gather(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
-        """A message that comes in several frames, is compressed, or is none."""
+        """Slow path for a fragmented, compressed or invalid message."""
         if self.local_closed or self.tail is not None:
             return
         if self.reader is None:
@@ -91,7 +91,7 @@ class UnaryCall(Stream):
         self.tell_gone()
 
     def tell_gone(self) -> None:
-        """Nobody waits for the answer any more."""
+        """Notifies the handler that the client no longer awaits the response."""
         if hasattr(self, "gone"):
             self.gone()
 
@@ -122,7 +122,7 @@ class ServerStream(Stream):
         self._framing = grpc.frame_gzip if head.gzip else grpc.frame
         self._half_close_due = False
         self.answered = False
-        """Whether the client has got, or is getting, the headers of an answer."""
+        """Whether the response headers are sent or queued."""
 
     # For the handler.
 
@@ -138,12 +138,12 @@ class ServerStream(Stream):
 
     @property
     def buffered_bytes(self) -> int:
-        """Octets that flow control or a slow socket holds back."""
+        """Bytes waiting for flow control or the socket."""
         return self.queued_bytes
 
     @property
     def writable(self) -> bool:
-        """False above the high-water mark, or while the socket takes nothing: `on_writable` will be called then."""
+        """False above the high-water mark or while the socket is full; `on_writable` is then called later."""
         if self.throttled:
             return False
         if self.connection.congested and not self.local_closed and not self.connection.streams_may_queue:
@@ -152,16 +152,16 @@ class ServerStream(Stream):
         return True
 
     def send(self, message: bytes) -> None:
-        """One message; dropped when the stream has ended."""
+        """Sends a message, or drops it if the stream is closed."""
         self.send_framed(self._framing(message), 1)
 
     def send_framed(self, framed: bytes, messages: int = 1) -> None:
-        """Messages with their prefixes, joined; `messages` is how many, for the counts."""
+        """Sends concatenated length-prefixed messages; `messages` is their number, for metrics."""
         if not self._send_at_once(framed, messages):
             self._send_in_parts(framed, messages)
 
     def offer(self, framed: bytes, messages: int = 1) -> bool:
-        """The same if the stream is writable; else nothing, and False."""
+        """Like `send_framed`, but returns False without sending if the stream is not writable."""
         if self.throttled or not self._send_at_once(framed, messages):
             if not self.writable:
                 return False
@@ -169,8 +169,8 @@ class ServerStream(Stream):
         return True
 
     def _send_at_once(self, framed: bytes, messages: int) -> bool:
-        """Whether it went into the output as one frame. Events that come together for a thousand streams pass here for
-        each: written out it takes 0.7 us, and 2.1 us by the methods below."""
+        """Fast path: writes a single frame if possible, and returns whether it did. Fan-out calls this once per stream,
+        so it is inlined: 0.7 us, against 2.1 us through the methods below."""
         connection = self.connection
         size = len(framed)
         if (
@@ -193,7 +193,7 @@ class ServerStream(Stream):
         return True
 
     def _send_in_parts(self, framed: bytes, messages: int) -> None:
-        """In frames as large as the peer takes, and in the queue what may not go out now."""
+        """Splits the data at the peer's frame size, and queues the part that cannot be sent now."""
         if self.local_closed or self.tail is not None:
             return
         connection = self.connection
@@ -207,18 +207,18 @@ class ServerStream(Stream):
         connection.send_data(self, framed)
 
     def end(self, code: int = 0, text: str = "") -> None:
-        """End the stream with this status, after what is queued."""
+        """Closes the stream with this status, after the queued data."""
         if self.local_closed or self.tail is not None:
             return
         self.handler = None
         self.connection.end_stream(self, code, text, self.answered)
 
     def pause_reading(self) -> None:
-        """Stop `on_message`; at most the stream's window is held meanwhile."""
+        """Pauses `on_message`; at most one stream window is buffered."""
         self.reading = False
 
     def resume_reading(self) -> None:
-        """Go on with what is held and what comes."""
+        """Resumes delivery, starting with buffered messages."""
         if self.reading:
             return
         self.reading = True
@@ -254,7 +254,7 @@ class ServerStream(Stream):
             handler.on_cancel(reason)
 
     def _give(self, half_close: bool) -> None:
-        """Hand over the messages that are complete, then the half-close."""
+        """Delivers the complete messages, then the half-close."""
         connection = self.connection
         reader = self.reader
         self._half_close_due = half_close
@@ -277,7 +277,7 @@ class ServerStream(Stream):
             self.handler.on_message(message)
 
     def cancel(self, code: int, text: str, reason: CancelReason) -> None:
-        """End the stream from the wire's side."""
+        """Cancels the stream on behalf of the transport."""
         handler, self.handler = self.handler, None
         if handler is None:
             return

@@ -26,7 +26,7 @@ from kvorum.wire.routes import (
 )
 from kvorum.wire.server_calls import ServerStream, UnaryCall
 
-# What a handler is written with, from one place.
+# Re-exports the types that handlers need.
 __all__ = ["CancelReason", "Route", "ServerConnection", "ServerStream", "StreamHandler", "StreamOpen", "UnaryHandler"]
 
 
@@ -42,7 +42,7 @@ _REPLY_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS, 0, len(_REP
 _OK_HEAD: Final = frames.head(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 0, len(_OK_BLOCK))[:5]
 
 _unpack_message: Final = Struct(">IBIBI").unpack_from
-"""The head of a DATA frame and the prefix of the message in it."""
+"""Unpacks a DATA frame header and a gRPC message prefix."""
 _MESSAGE_AT: Final = frames.HEADER_SIZE + grpc.PREFIX_SIZE
 
 _COPIED_BYTES: Final = 256 << 10
@@ -82,18 +82,17 @@ class ServerConnection(KeepaliveConnection):
         self.peer_common_name = peer_common_name
         """CN of the verified client certificate."""
         self.context: Any = None
-        """What the handlers keep about this client."""
+        """The handlers' per-connection state."""
         self.descriptor = -1
-        """Of the socket, while frames may be written there at once: -1 while octets wait in the transport, and where
-        they have to be encrypted."""
+        """The socket's descriptor, for direct writes; -1 with TLS or while the transport has buffered data."""
         self.written_turn = 0
-        """The turn in which that was done last."""
+        """The `turn` of the last direct write."""
         self.max_streams = min(shared.limits.max_concurrent_streams, shared.limits.streams_hard_limit)
-        # Our blocks never use the peer's dynamic table. The first one says so by a size update to 0, which every table
-        # size the peer may ask for later allows (RFC 7541, section 4.2); so the constant blocks stay right.
+        # The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
+        # limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct.
         self._first_block = b"\x20"
         self._quick_limit = 0
-        """Largest DATA of a reply in one piece: 0 until the first block is out, then the peer's frame size."""
+        """The largest DATA for the response fast path: 0 until the first block is sent, then the peer's frame size."""
         self._largest_whole = (
             min(frames.DEFAULT_FRAME_SIZE, shared.limits.stream_window_bytes, shared.limits.message_bytes + 5) - 5
         )
@@ -118,7 +117,7 @@ class ServerConnection(KeepaliveConnection):
         return self
 
     def reply(self, stream_id: int, message: bytes) -> bool:
-        """End a unary call with OK and this message; False when the call is gone."""
+        """Completes a unary call with OK and this message; False if the call is gone."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return False
@@ -156,8 +155,8 @@ class ServerConnection(KeepaliveConnection):
         return True
 
     def begin_reply(self, stream_id: int, size: int) -> bool:
-        """Begin to end a unary call with OK and a message of this size, which `reply_piece` brings; the call cannot
-        fail any more. False when it wants the message whole (for gzip): then `reply` has to be called."""
+        """Starts a unary OK response of this size, which `reply_piece` supplies; the call can no longer fail. Returns
+        False if the whole message is needed (for gzip): call `reply` instead."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return True
@@ -171,7 +170,7 @@ class ServerConnection(KeepaliveConnection):
         return True
 
     def reply_piece(self, stream_id: int, piece: memoryview, is_last: bool) -> None:
-        """More of the message that `begin_reply` began, or the last of it."""
+        """Sends the next chunk of the message that `begin_reply` started."""
         call = self.streams.get(stream_id)
         if call is not None:
             self._send(call, piece)
@@ -184,7 +183,7 @@ class ServerConnection(KeepaliveConnection):
         self._reset(call, ErrorCode.ENHANCE_YOUR_CALM)
 
     def fail(self, stream_id: int, code: int, text: str) -> bool:
-        """End a unary call with an error; False when the call is gone."""
+        """Fails a unary call; False if the call is gone."""
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return False
@@ -192,7 +191,7 @@ class ServerConnection(KeepaliveConnection):
         return True
 
     def when_gone(self, stream_id: int, gone: Callable[[], None]) -> None:
-        """Calls `gone()` if a unary call that has just come ends without an answer: canceled, too late, or lost."""
+        """Calls `gone()` if this newly received unary call is cancelled, expires or is lost before its response."""
         self.streams[stream_id].gone = gone
 
     @property
@@ -243,7 +242,7 @@ class ServerConnection(KeepaliveConnection):
         self._replenish(stream)
 
     def end_stream(self, stream: Any, code: int, text: str, headers_sent: bool) -> None:
-        """Trailers, or trailers only."""
+        """Sends trailers, or a Trailers-Only response."""
         route = stream.route
         if code:
             route.count_failed(code)
@@ -256,7 +255,7 @@ class ServerConnection(KeepaliveConnection):
         self._send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
     def overflow(self, stream: ServerStream) -> None:
-        """The handler goes on writing to a stream that nobody reads."""
+        """Fails a stream whose handler keeps writing while the client does not read."""
         handler, stream.handler = stream.handler, None
         stream.route.count_failed(Code.RESOURCE_EXHAUSTED)
         self._forget(stream)
@@ -269,7 +268,7 @@ class ServerConnection(KeepaliveConnection):
             handler.on_cancel(CancelReason.OVERFLOW)
 
     def hold(self, stream: Any, data: memoryview) -> bool:
-        """Keep octets of an incomplete message; False when that is too much and the stream has been ended."""
+        """Buffers part of a message. Over the limit, fails the stream and returns False."""
         self.unfinished_bytes += len(data)
         stream.reader.feed(data)
         if self.unfinished_bytes <= self.limits.unfinished_bytes:
@@ -292,15 +291,15 @@ class ServerConnection(KeepaliveConnection):
                 call.tell_gone()
 
     def send_rest(self, data: bytes) -> None:
-        """What the socket did not take of a frame that was written there."""
+        """Sends the remainder of a partial direct write."""
         self.out.append(data)
         self._touch()
 
-    # What the core calls.
+    # Hooks of the base class.
 
     def lost(self, text: str) -> None:
         super().lost(text)
-        self._largest_reply = None  # its `gone` may lead back here, and servers do not collect cycles
+        self._largest_reply = None  # its `gone` may refer to this connection, and servers do not collect cycles
 
     def _own_settings(self) -> dict[int, int]:
         settings = super()._own_settings()
@@ -343,7 +342,7 @@ class ServerConnection(KeepaliveConnection):
                 call.remote_closed = True
                 call.on_end_without_data(self)
             elif len(data) - end >= _MESSAGE_AT:
-                # Nearly always the message follows, whole and in one frame: that is known by its first octets.
+                # Fast path: the whole message nearly always follows in one frame, which its first bytes show.
                 length, flags, data_id, compressed, size = _unpack_message(data, end)
                 start = end + _MESSAGE_AT
                 if (
@@ -379,7 +378,7 @@ class ServerConnection(KeepaliveConnection):
     def _on_refused(self, stream_id: int, head: Head, end_stream: bool) -> None:
         """A request that reaches no handler."""
         if self.goaway_sent is not None:
-            # Sent before the peer saw our last GOAWAY; the peer repeats it elsewhere.
+            # Sent before the peer saw the final GOAWAY; the peer retries it elsewhere.
             self._remember_reset(stream_id)
             return
         if head.malformed or head.trailers:
@@ -414,8 +413,8 @@ class ServerConnection(KeepaliveConnection):
             self._remember_reset(stream_id)
 
     def _refuse(self, stream_id: int) -> None:
-        """There is no room for the stream now; the peer repeats it. No work is lost by it, so it is no reset that
-        counts: a burst of calls above a limit must not end the watches beside them."""
+        """Rejects a stream at capacity; the peer retries it. No work is wasted, so it does not count against the reset
+        budget: a burst of calls over a limit must not close the connection's watches."""
         self._remember_reset(stream_id)
         self.out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
 
@@ -440,8 +439,8 @@ class ServerConnection(KeepaliveConnection):
         stream.on_data(self, data, start, end, end_stream)
 
     def _is_premature(self, stream: Any) -> bool:
-        """A rapid reset (CVE-2023-44487) comes right behind its request, whose work is then done for nobody.
-        One that has had an answer, a second, or half of its own deadline, is given up by an ordinary client."""
+        """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
+        a second, or half of the call's timeout is an ordinary cancellation."""
         if stream.answered or stream.id <= self._aged_id:
             return False
         return not stream.slot or stream.slot / SLOTS_PER_S - self.now > stream.head.timeout_s / 2
@@ -460,7 +459,7 @@ class ServerConnection(KeepaliveConnection):
             stream.on_writable()
 
     def _local_end(self, stream: Any) -> None:
-        # The client may still be sending: it learns that nobody reads (RFC 9113, section 8.1).
+        # If the client is still sending, a reset stops it (RFC 9113, section 8.1).
         finished = stream.remote_closed
         self._forget(stream)
         if not finished:
@@ -475,7 +474,7 @@ class ServerConnection(KeepaliveConnection):
             stream.reader = grpc.MessageReader(0, gzip=False)
 
     def _take_first_block(self) -> bytes:
-        """What goes before the first block of the connection."""
+        """The HPACK table size update that precedes the connection's first header block."""
         prefix, self._first_block = self._first_block, b""
         self._quick_limit = self.peer_max_frame
         return prefix

@@ -11,7 +11,7 @@ TCP_NOTSENT_LOWAT: Final = unsent_limit_option()
 
 
 def prepare(transport: asyncio.BaseTransport, unsent_bytes: int) -> None:
-    """Notice a peer that vanishes, and take only so much beyond what is under way to it. Unix sockets need neither."""
+    """Enables TCP keepalive and limits unsent data in the kernel. Unix sockets need neither."""
     sock: socket.socket = transport.get_extra_info("socket")
     keep_alive(sock)
     if sock.family in TCP_FAMILIES and TCP_NOTSENT_LOWAT is not None:

@@ -9,7 +9,7 @@ from kvorum.wire.tls.files import load_ca_bundle, load_pair, reason
 from kvorum.wire.tls.guard import NOBODY_REFUSED, Certificate, Guard
 
 VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
-"""By the names that flags have for them."""
+"""Keyed by flag value."""
 
 
 class HandshakeFailed(ssl.SSLError):
@@ -26,7 +26,7 @@ class GuardedSession(ssl.SSLObject):
     outgoing: ssl.MemoryBIO
 
     def do_handshake(self) -> None:
-        """Ends with whoever has no right to go on; raises HandshakeFailed."""
+        """Raises HandshakeFailed if the peer is rejected."""
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -79,14 +79,14 @@ def _check(session: GuardedSession | GuardedSocket) -> None:
 
 
 def _chain(session: GuardedSession | GuardedSocket) -> Sequence[Certificate]:
-    """The certificates by which the other end was verified, its own first.
+    """The peer's verified certificate chain, leaf first.
 
-    A resumed session has kept only that one; the others passed when it began, under this same context.
+    A resumed session retains only the leaf; the rest passed the original handshake, with this same context.
     """
     own = session.getpeercert()
     if not own:
         return ()
-    # The public method is one of Python 3.13, and gives DER.
+    # The public method needs Python 3.13 and returns DER.
     chain = session._sslobj.get_verified_chain()  # type: ignore[union-attr]
     return [certificate.get_info() for certificate in chain] if chain else [own]
 
@@ -101,10 +101,10 @@ def server_context(
     versions: tuple[str, str | None] = ("TLS1.2", None),
     guard: Guard = NOBODY_REFUSED,
 ) -> ssl.SSLContext:
-    """For a listener. With `client_ca` every client must show a certificate of that authority, with `client_auth` alone
-    one of those that the system trusts; then `guard` looks at it. `versions`: the least and the greatest.
+    """A context for a listener. `client_ca` requires client certificates from that CA; `client_auth` without it uses
+    the system CA bundle. `guard` then checks the certificate. `versions` is (minimum, maximum).
 
-    Raises UnusableFile, and ssl.SSLError when the ciphers (OpenSSL's syntax, TLS 1.2) name none.
+    Raises UnusableFile, or ssl.SSLError if `ciphers` (OpenSSL syntax, TLS 1.2) selects no cipher.
     """
     context = GuardedContext(ssl.PROTOCOL_TLS_SERVER, guard)
     load_pair(context, certificate, key)
@@ -130,9 +130,9 @@ def client_context(
     alpn: Sequence[str] = ("h2",),
     guard: Guard = NOBODY_REFUSED,
 ) -> ssl.SSLContext:
-    """For a channel. Without `ca` the system's authorities count; without `verify` anyone's certificate does.
+    """A context for a channel. `ca` defaults to the system CA bundle; without `verify`, any certificate is accepted.
 
-    Raises as `server_context` does.
+    Raises the same errors as `server_context`.
     """
     context = GuardedContext(ssl.PROTOCOL_TLS_CLIENT, guard)
     if not verify:

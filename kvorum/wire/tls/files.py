@@ -10,10 +10,10 @@ _REVOCATION_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509
 _ORIGIN: Final = re.compile(r"^\[[^]]*\] | \(_ssl\.c:\d+\)$")
 
 _NO_TLS: Final = ("HTTP_REQUEST", "WRONG_VERSION_NUMBER")
-"""What OpenSSL finds in a first record that is none."""
+"""OpenSSL's reasons for a first record that is not TLS."""
 
 _DAMAGED: Final = "PEM lib"
-"""All that OpenSSL says of a file that begins well."""
+"""OpenSSL's only message for a PEM file that is corrupt after a valid start."""
 
 _CERTIFICATE: Final = "CERTIFICATE"
 _PRIVATE_KEY: Final = "PRIVATE KEY"
@@ -29,13 +29,13 @@ class _Encrypted(Exception):
 
 
 def check_readable(*paths: str) -> None:
-    """Raises UnusableFile for the first that cannot be read. Empty paths are no files."""
+    """Raises UnusableFile for the first unreadable file. Empty paths are skipped."""
     for path in filter(None, paths):
         _read(Path(path))
 
 
 def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """What the context shows of itself. Raises UnusableFile; nobody is ever asked for a pass phrase."""
+    """Loads the context's certificate and key. Raises UnusableFile, and never prompts for a passphrase."""
     for path, wanted, other in ((certificate, _CERTIFICATE, _PRIVATE_KEY), (key, _PRIVATE_KEY, _CERTIFICATE)):
         labels = [label.decode() for label in _LABEL.findall(_read(path))]
         if not any(label.endswith(wanted) for label in labels):
@@ -49,25 +49,25 @@ def load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH"):
             text = f"cannot use {key}: the private key does not match the certificate in {certificate}"
             raise UnusableFile(text) from None
-        _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # which of the two is it?
+        _load(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), certificate)  # finds out which file is bad
         raise UnusableFile(f"cannot use {key}: {reason(error)}") from None
     except OSError as error:
         raise _unreadable(certificate, error) from None
 
 
 def load_ca_bundle(context: ssl.SSLContext, path: Path) -> None:
-    """Whose certificates count. Raises UnusableFile."""
+    """Loads the trusted CAs. Raises UnusableFile."""
     _load(context, path)
     if not context.cert_store_stats()["x509"]:
         raise UnusableFile(f"cannot use {path}: {_NO_CERTIFICATE}")
 
 
 def read_revoked(path: Path) -> frozenset[int]:
-    """Serial numbers of revoked certificates: a list in DER, or one or more in PEM. Raises UnusableFile.
+    """The revoked serial numbers from one DER CRL, or one or more PEM CRLs. Raises UnusableFile.
 
-    Whose list it is and how old does not matter, as with the reference.
+    As in etcd, the CRL's issuer and age are not checked.
     """
-    from cryptography import x509  # large, and few have such a list
+    from cryptography import x509  # a large import, and CRLs are rare
 
     data = _read(path)
     texts = _REVOCATION_LIST.findall(data)
@@ -79,7 +79,7 @@ def read_revoked(path: Path) -> frozenset[int]:
 
 
 def reason(error: ssl.SSLError) -> str:
-    """OpenSSL's text, without where in the source it was raised."""
+    """OpenSSL's error text, without the source location."""
     if error.reason in _NO_TLS:
         return "the peer does not use TLS"
     text = _ORIGIN.sub("", str(error))

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 Certificate = dict[str, Any]
-"""What `ssl` gives of a verified certificate (`getpeercert`); empty for one that was not verified."""
+"""The result of `getpeercert`; empty for an unverified certificate."""
 
 
 class Guard(NamedTuple):
@@ -14,13 +14,12 @@ class Guard(NamedTuple):
     common_names: Collection[str] = ()
     """One of these must be the common name."""
     hosts: Collection[str] = ()
-    """For one of these names or addresses it must be."""
+    """The certificate must be valid for one of these names or addresses."""
     revoked: Collection[int] = frozenset()
-    """Serial numbers that none of the chain may have."""
+    """Revoked serial numbers, checked along the chain."""
 
     def refusal(self, chain: Sequence[Certificate]) -> str | None:
-        """Why the bearer of the first certificate is not let in; None: it is. The others are those that vouch for it;
-        without a certificate the chain is empty."""
+        """The reason to reject the peer, or None. `chain` starts with the leaf, and is empty without a certificate."""
         own = chain[0] if chain else {}
         if self.common_names:
             name = common_name(own)
@@ -30,7 +29,7 @@ class Guard(NamedTuple):
             names = alternative_names(own, "DNS") + alternative_names(own, "IP Address")
             return f"the certificate is for {', '.join(names) or 'no host'}, which is not allowed"
         for certificate in chain if self.revoked else ():
-            # Whoever trusts a root has it from elsewhere; its number may be another's, too.
+            # A root is trusted by configuration, and its serial number may collide with another's.
             if certificate is not own and certificate["subject"] == certificate["issuer"]:
                 continue
             number = certificate["serialNumber"]
@@ -43,7 +42,7 @@ NOBODY_REFUSED: Final = Guard()
 
 
 def common_name(certificate: Certificate) -> str | None:
-    """Of whom a certificate is for. There should be one; of several the last counts, as for the reference."""
+    """The subject's common name. If there are several, the last one is used, as in etcd."""
     names = [
         value for relative_name in certificate.get("subject", ()) for key, value in relative_name if key == "commonName"
     ]
@@ -51,12 +50,12 @@ def common_name(certificate: Certificate) -> str | None:
 
 
 def alternative_names(certificate: Certificate, kind: str) -> list[str]:
-    """The hosts a certificate is for, of the kind `DNS` or `IP Address`."""
+    """The subject alternative names of the kind `DNS` or `IP Address`."""
     return [value for key, value in certificate.get("subjectAltName", ()) if key == kind]
 
 
 def is_for(certificate: Certificate, host: str) -> bool:
-    """Whether a certificate is one of this host, a name or an address."""
+    """Whether a certificate is valid for this host name or address."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -65,7 +64,7 @@ def is_for(certificate: Certificate, host: str) -> bool:
 
 
 def is_among(address: str, given: Sequence[str]) -> bool:
-    """Addresses are compared as such: an IPv6 one has many spellings. What is none is equal to none."""
+    """Compares parsed addresses, since IPv6 has many notations. An invalid address matches nothing."""
     here = ipaddress.ip_address(address)
     for text in given:
         try:
@@ -77,7 +76,7 @@ def is_among(address: str, given: Sequence[str]) -> bool:
 
 
 def stands_for(name: str, host: str) -> bool:
-    """Whether a certificate's name, which may begin with `*.`, is one of this host (RFC 6125, section 6.4)."""
+    """Whether a certificate name, possibly a `*.` wildcard, matches this host (RFC 6125, section 6.4)."""
     name, host = name.lower().rstrip("."), host.lower().rstrip(".")
     if name.startswith("*."):
         label, dot, rest = host.partition(".")

@@ -18,24 +18,24 @@ from kvorum.wire.tls.contexts import HandshakeFailed
 from kvorum.wire.tls.reload import Reloadable
 
 HANDSHAKES_MAX: Final = 256
-"""Connections of one listener whose handshake is under way. One costs about a millisecond of CPU, so these are a
-quarter of a second's work. At it: further ones wait in the kernel's queue, and whoever has taken `PRESSED_S` goes."""
+"""Concurrent handshakes per listener: a quarter of a second of CPU, at about a millisecond each. At the limit, new
+connections wait in the accept queue, and handshakes older than `PRESSED_S` are aborted."""
 
 PRESSED_S: Final = 2.0
-"""How long a handshake may take while others wait: several round trips around the world."""
+"""The handshake timeout while other connections wait: several intercontinental round trips."""
 
 HANDSHAKE_S: Final = 10.0
-"""How long it may take else; with plain connections, how long until the first byte."""
+"""The normal handshake timeout; for plaintext connections, the time to the first byte."""
 
 NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
 DISK_FULL_S: Final = 1.0
-"""Pause when no further descriptor can be had."""
+"""How long accepting pauses when file descriptors run out."""
 
 LOG_INTERVAL_S: Final = 10.0
-"""The same reason for the same host is not logged again so soon …"""
+"""The minimum interval between log entries with the same reason and host."""
 
 SAID_MAX: Final = 100
-"""… and no more than so many of them in that time."""
+"""The maximum number of log entries per interval."""
 
 _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte of TLS (RFC 8446, section 5.1); no request in plain text begins with it."""
@@ -52,7 +52,7 @@ class RejectionLog:
         self._left_out = 0
 
     def tell(self, remote: str, error: str) -> None:
-        """`remote` is an address as `address_text` gives it."""
+        """Logs a rejected connection; `remote` is formatted by `address_text`."""
         now = self._now()
         host = remote.rpartition(":")[0]
         if len(self._until) >= SAID_MAX:
@@ -79,10 +79,10 @@ class TlsListener:
         *,
         plain: Callable[[], asyncio.Protocol] | None = None,
     ) -> None:
-        """`sock` listens already, and is this object's from now on. `secure` makes the protocol of a connection that
-        has passed the handshake, `plain` that of one without TLS; without `plain` there are none.
+        """Takes ownership of the listening `sock`. `secure` creates the protocol after a TLS handshake. `plain` creates
+        it for a plaintext connection; without `plain`, those are rejected.
 
-        Raises OSError when there is no context to be had.
+        Raises OSError if the TLS context cannot be loaded.
         """
         contexts.current()
         self._sock = sock
@@ -93,15 +93,15 @@ class TlsListener:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._handshakes: dict[asyncio.Task[None], float] = {}
-        """With the time when they began, the oldest first."""
+        """Handshakes in progress with their start times, oldest first."""
         self._resumption: asyncio.TimerHandle | None = None
-        """While no connections are accepted: what ends that at the latest."""
+        """While accepting is paused: the timer that resumes it at the latest."""
         self._closed = False
         sock.setblocking(False)
         self._loop.add_reader(sock, self._accept)
 
     def close(self) -> None:
-        """No new connections; those that have passed are their protocols'."""
+        """Stops accepting. Established connections belong to their protocols and stay open."""
         if self._closed:
             return
         self._closed = True
@@ -114,13 +114,13 @@ class TlsListener:
             handshake.cancel()
 
     async def wait_closed(self) -> None:
-        """Until nothing of it is left."""
+        """Waits until the listener's tasks have finished."""
         if self._handshakes:
             await asyncio.wait(self._handshakes)
 
     def _accept(self) -> None:
-        """Take one connection: more in a turn of the loop would only wait for their handshakes, and so processes that
-        listen on one socket share them evenly."""
+        """Accepts one connection per loop iteration. More would only queue for their handshakes, and this spreads
+        connections evenly over the processes that share the socket."""
         if len(self._handshakes) >= HANDSHAKES_MAX:
             oldest = next(iter(self._handshakes.values()))
             self._pause(oldest + PRESSED_S - self._loop.time(), self._press)
@@ -144,7 +144,7 @@ class TlsListener:
         self._resumption = self._loop.call_later(max(wait_s, 0.0), then)
 
     def _press(self) -> None:
-        """Make room for those that wait."""
+        """Aborts slow handshakes to admit waiting connections."""
         until = self._loop.time() - PRESSED_S
         for handshake, began in self._handshakes.items():
             if began <= until:
@@ -162,12 +162,12 @@ class TlsListener:
         if self._resumption is not None and not self._closed and len(self._handshakes) == HANDSHAKES_MAX - 1:
             self._resume()
         if not handshake.cancelled():
-            handshake.result()  # a fault of ours is the loop's handler's
+            handshake.result()  # reports a bug to the loop's exception handler
 
     async def _admit(self, connection: socket.socket, remote: str) -> None:
         spare = -1
         try:
-            # The loop closes a connection that fails before it has sent why; this keeps it open a little longer.
+            # The loop closes a failed connection before the TLS alert is sent; the duplicate keeps it open.
             spare = os.dup(connection.fileno())
             if self._plain is not None and await self._first_byte(connection) != _HANDSHAKE_RECORD:
                 await self._loop.connect_accepted_socket(self._plain, connection)
@@ -177,7 +177,7 @@ class TlsListener:
                 )
         except OSError as error:
             if isinstance(error, HandshakeFailed) and error.alert:
-                with contextlib.suppress(OSError):  # it has gone already
+                with contextlib.suppress(OSError):  # the client has already disconnected
                     os.write(spare, error.alert)
             self._refusals.tell(remote, str(error) or "the connection was closed during the handshake")
             connection.close()
@@ -191,7 +191,7 @@ class TlsListener:
                 os.close(spare)
 
     async def _first_byte(self, connection: socket.socket) -> bytes:
-        """It stays to be read. Empty when the other end has closed. Raises TimeoutError."""
+        """Peeks at the first byte; empty if the peer has closed. Raises TimeoutError."""
         while True:
             with contextlib.suppress(BlockingIOError):
                 return connection.recv(1, socket.MSG_PEEK)

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 RETRY_S: Final = 10.0
-"""Files that could not be used are read again after this, though they are the same: a disk or a lack of descriptors may
-have been the reason."""
+"""The retry interval for unusable files that have not changed: the cause may be a disk error or a lack of
+descriptors."""
 
 _Version = tuple[int, int, int, int] | None
-"""Device, inode, size and time of the last change of a file, also one of its owner or rights: many write a file first
-and let the server read it afterwards. None for one that is not there."""
+"""A file's device, inode, size and ctime; None if it is missing. ctime also covers owner and permissions, which many
+tools set after writing the file."""
 
 
 class Reloadable(Generic[T]):
@@ -32,18 +32,18 @@ class Reloadable(Generic[T]):
     def __init__(
         self, paths: Iterable[str], make: Callable[[], T], log: Log, now: Callable[[], float] = time.monotonic
     ) -> None:
-        """Empty paths are no files. `make` is first called when the value is first asked for; it raises OSError."""
+        """Empty paths are skipped. `make` is called lazily, and may raise OSError."""
         self._paths = tuple(filter(None, paths))
         self._make = make
         self._log = log
         self._now = now
         self._retry_at = inf
-        self._failure = ""  # said last
+        self._failure = ""  # the last logged error
         self._versions: list[_Version] = []
         self._value: T | None = None
 
     def current(self) -> T:
-        """Raises OSError when it could never be made."""
+        """The latest loaded value. Raises OSError if no load has succeeded."""
         versions = [_version(path) for path in self._paths]  # before they are read: a later change is seen next time
         value = self._value
         is_changed = versions != self._versions
