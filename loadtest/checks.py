@@ -1,6 +1,6 @@
-"""What must hold of all replies and events under load, however the calls interleave.
+"""Invariants that responses and events must satisfy under load, however the calls interleave.
 
-Cores: they are told what was asked and what came, and return the faults they find. A scenario fails by any fault.
+The checks are pure: they take requests and responses, and return violations. Any violation fails a scenario.
 """
 
 from collections import deque
@@ -13,39 +13,39 @@ from kvorum.pb.rpc_pb2 import WatchResponse
 
 
 class FaultKind(Enum):
-    """What is wrong; the value is how reports call it."""
+    """A kind of violation; the value is its text in reports."""
 
     LOST = "an event was lost"
-    DISORDERED = "an event came twice or out of order"
-    STALE = "a reply was older than one given before"
-    WRONG = "a reply was not what was asked for"
-    FOREIGN = "a tenant saw what is not its own"
-    HELD_TWICE = "two had one lock"
-    OVERTAKEN = "a lock was not given in the order of waiting"
-    ENDED = "a lease ended although it was kept alive"
-    UNANSWERED = "a request was never answered"
+    DISORDERED = "an event was duplicated or out of order"
+    STALE = "a response was stale"
+    WRONG = "a response did not match its request"
+    FOREIGN = "a tenant saw another tenant's data"
+    HELD_TWICE = "a lock had two holders"
+    OVERTAKEN = "a lock was granted out of order"
+    ENDED = "a lease expired despite keep-alives"
+    UNANSWERED = "a request got no response"
 
 
 class Fault(NamedTuple):
-    """One fault; `detail` says where, for the log."""
+    """One violation; `detail` locates it in the log."""
 
     kind: FaultKind
     detail: str
 
 
 class Expectation(Protocol):
-    """Something that is still to come when the load stops."""
+    """A check that may still await events or responses when the load stops."""
 
     @property
     def complete(self) -> bool:
         """Nothing is outstanding."""
 
     def finish(self) -> list[Fault]:
-        """What has not come by now never does: the faults that follow."""
+        """Reports everything still outstanding as a violation."""
 
 
 class AckedWrites:
-    """The revisions of the acknowledged writes to a range, in the order in which the acknowledgements came."""
+    """The revisions of the acknowledged writes to a range, in acknowledgement order."""
 
     __slots__ = ("greatest", "revisions")
 
@@ -59,7 +59,7 @@ class AckedWrites:
 
 
 class _Known(NamedTuple):
-    """What a watcher knows of a living key."""
+    """The last state that a watcher saw of an existing key."""
 
     create_revision: int
     version: int
@@ -67,32 +67,32 @@ class _Known(NamedTuple):
 
 
 class WatchCheck:
-    """A watcher's replies, against the order of revisions, the history of each key, and the acknowledged writes.
+    """A check of a watcher's responses against revision order, each key's history, and the acknowledged writes.
 
-    `revision`: the watcher starts at the next one. `living`: every key of its range at that revision. `acked`: the
-    acknowledged writes of its range; the watcher must get each later one. The history of a key (its versions, the
-    revision that created it and, where replies carry it, the previous value) also shows that events are missing of
-    which nobody was told, such as the end of a lease. Fragments are not understood: a revision comes in one reply.
+    The watcher starts after `revision`. `living` has every key of its range at that revision. `acked` has the
+    acknowledged writes to its range; the watcher must receive each later one. A key's history (versions, create
+    revision and, if present, the previous value) also reveals missing events that have no acknowledgement, such as a
+    lease expiry. Fragments are not supported: a revision must arrive in one response.
     """
 
     __slots__ = ("_acked", "_compared", "_due", "_living", "_seen", "_start", "name", "position")
 
     SETTLE_AT = 1000
-    """Revisions that are kept before they are compared with the acknowledgements and forgotten."""
+    """The number of revisions buffered before they are compared with the acknowledgements and dropped."""
 
     def __init__(self, name: str, revision: int, living: Iterable[KeyValue], acked: AckedWrites) -> None:
         self.name = name
         self.position = revision
-        """The revision up to which everything has come."""
+        """The revision up to which all events have arrived."""
         self._start = revision
         self._living = {kv.key: _Known(kv.create_revision, kv.version, kv.mod_revision) for kv in living}
         self._acked = acked
-        self._compared = 0  # so many of the acknowledgements
+        self._compared = 0  # the number of acknowledgements compared
         self._due: list[int] = []  # acknowledged, above the position
         self._seen: set[int] = set()  # not yet compared
 
     def take(self, reply: WatchResponse) -> list[Fault]:
-        """The next reply for this watcher."""
+        """Checks the watcher's next response."""
         faults: list[Fault] = []
         floor = last = self.position
         for event in reply.events:
@@ -113,7 +113,7 @@ class WatchCheck:
         return faults
 
     def settle(self) -> list[Fault]:
-        """Compares what came with what was acknowledged so far."""
+        """Compares the received events with the writes acknowledged so far."""
         revisions = self._acked.revisions
         due = self._due + revisions[self._compared :]
         self._compared = len(revisions)
@@ -139,17 +139,17 @@ class WatchCheck:
         return faults
 
     def _follow(self, event: Event) -> str:
-        """Takes the event into its key's history; what is missing before it, or nothing."""
+        """Adds the event to its key's history. Returns a description of any gap before it."""
         kv = event.kv
         if event.type == Event.DELETE:
             before = self._living.pop(kv.key, None)
             if before is None:
-                return "it deletes a key that was not there"
+                return "it deletes a key that does not exist"
         else:
             before = self._living.get(kv.key)
             self._living[kv.key] = _Known(kv.create_revision, kv.version, kv.mod_revision)
             if kv.version == 1:
-                return "it creates a key that was there" if before is not None else ""
+                return "it creates a key that already exists" if before is not None else ""
             if before is None:
                 return f"version {kv.version} is the first to be seen"
             if (kv.create_revision, kv.version) != (before.create_revision, before.version + 1):
@@ -164,12 +164,12 @@ class WatchCheck:
 
     def _never_came(self, revision: int) -> Fault:
         return Fault(
-            FaultKind.LOST, f"{self.name}: the write of revision {revision} never came, it is at {self.position}"
+            FaultKind.LOST, f"{self.name}: the write of revision {revision} is missing; watch is at {self.position}"
         )
 
 
 class RevisionFloor:
-    """Linearizable calls: none may answer with an older revision than one that was answered before it began."""
+    """A linearizability check: no call may return a revision older than one returned before it began."""
 
     __slots__ = ("_greatest",)
 
@@ -177,19 +177,19 @@ class RevisionFloor:
         self._greatest = 0
 
     def begin(self) -> int:
-        """To be given to `end` of the same call."""
+        """The current floor, to pass to `end` for the same call."""
         return self._greatest
 
     def end(self, name: str, floor: int, revision: int, *, wrote: bool) -> list[Fault]:
-        """A reply with that revision in its header; one that `wrote` made it."""
+        """Checks a response's header revision; `wrote` means that the call created that revision."""
         self._greatest = max(self._greatest, revision)
         if revision < floor or (wrote and revision == floor):
-            return [Fault(FaultKind.STALE, f"{name}: revision {revision}, begun after {floor} was answered")]
+            return [Fault(FaultKind.STALE, f"{name}: revision {revision}, started after {floor} was returned")]
         return []
 
 
 class LockCheck:
-    """Locks that are held by one at a time, and given in the order in which the waiting keys were created."""
+    """A check that each lock has one holder at a time and is granted in create revision order."""
 
     __slots__ = ("_holders", "_last")
 
@@ -198,11 +198,11 @@ class LockCheck:
         self._last: dict[bytes, int] = {}
 
     def acquired(self, lock: bytes, key: bytes, create_revision: int) -> list[Fault]:
-        """The one whose key was created at that revision has found that it holds the lock."""
+        """Records that the owner of `key` has acquired the lock."""
         faults = []
         holder = self._holders.get(lock)
         if holder is not None:
-            faults.append(Fault(FaultKind.HELD_TWICE, f"{lock!r}: {key!r} has it while {holder!r} does"))
+            faults.append(Fault(FaultKind.HELD_TWICE, f"{lock!r}: {key!r} acquired it while {holder!r} holds it"))
         if create_revision <= self._last.get(lock, 0):
             detail = f"{lock!r}: {key!r} of revision {create_revision} comes after {self._last[lock]}"
             faults.append(Fault(FaultKind.OVERTAKEN, detail))
@@ -217,7 +217,7 @@ class LockCheck:
 
 
 class LeaseCheck:
-    """Leases that are kept alive: every ask is answered with a living lease, and no key of theirs goes by itself."""
+    """A check that every keep-alive gets a response with a positive TTL, and that no attached key expires."""
 
     __slots__ = ("_asks", "_keys", "_revoked", "name")
 
@@ -228,7 +228,7 @@ class LeaseCheck:
         self._revoked: set[int] = set()
 
     def granted(self, lease_id: int, key: bytes | None = None) -> None:
-        """A lease, and a key that hangs on it and is watched."""
+        """Records a lease and its watched key."""
         self._asks[lease_id] = deque()
         if key is not None:
             self._keys[key] = lease_id
@@ -238,10 +238,10 @@ class LeaseCheck:
         self._asks[lease_id].append(now)
 
     def answered(self, lease_id: int, ttl_s: int, granted_ttl_s: int) -> tuple[float | None, list[Fault]]:
-        """A keep-alive's reply: when that was asked, or None when nobody has; one lease's replies keep their order."""
+        """Checks a keep-alive response, in order per lease. Also returns the request's time, or None if unsolicited."""
         asks = self._asks.get(lease_id)
         if not asks:
-            return None, [Fault(FaultKind.WRONG, f"{self.name}: a reply for {lease_id:x}, which was not asked for")]
+            return None, [Fault(FaultKind.WRONG, f"{self.name}: unsolicited response for lease {lease_id:x}")]
         faults = []
         if not 0 < ttl_s <= granted_ttl_s and lease_id not in self._revoked:
             faults.append(Fault(FaultKind.ENDED, f"{self.name}: lease {lease_id:x} has TTL {ttl_s}"))
@@ -252,12 +252,12 @@ class LeaseCheck:
         return asked, faults
 
     def broken(self) -> None:
-        """The stream has ended, as was reported: what was asked on it is not answered any more."""
+        """Drops the pending keep-alives of a stream whose failure was already reported."""
         for asks in self._asks.values():
             asks.clear()
 
     def revoking(self, lease_id: int, key: bytes) -> None:
-        """It is about to be revoked: its key goes, and asks that are on their way may find it gone."""
+        """Records an upcoming revoke: the key will be deleted, and keep-alives in flight may find no lease."""
         del self._keys[key]
         if self._asks[lease_id]:
             self._revoked.add(lease_id)

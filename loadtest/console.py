@@ -1,7 +1,7 @@
-"""What the console costs: how soon its first screen is there, and what open pages take of a member.
+"""Measures the web console: the time to its first screen, and a member's CPU use with open tabs.
 
-On a busy machine the first screen comes late, whatever the console does: so its CPU time is told, too, as the page's
-own thread and the members spend it.
+A busy machine delays the first screen regardless of the console, so the CPU time of the page's main thread and of the
+members is reported too.
 
     python -m loadtest.console --tabs 10 --seconds 60
 """
@@ -19,7 +19,7 @@ from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, Server
 
 SETTLE_S: Final = 12.0
-"""Until the first samples are there and the pages ask at their usual pace."""
+"""The time until the first samples exist and the tabs poll at their normal rate."""
 
 TABLE_SHOWN: Final = """
     new Promise((resolve) => {
@@ -31,7 +31,7 @@ TABLE_SHOWN: Final = """
 
 
 def cpu_percent(member: Server, seconds: float) -> float:
-    """Of one core, over that time."""
+    """The member's CPU use over `seconds`, in percent of one core."""
     cpu_s, began_s = processes.cpu_s(member.pid), time.monotonic()
     time.sleep(seconds)
     return 100 * (processes.cpu_s(member.pid) - cpu_s) / (time.monotonic() - began_s)
@@ -42,7 +42,7 @@ def main() -> None:
     parser.add_argument("--tabs", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=60.0)
     arguments = parser.parse_args()
-    from playwright.sync_api import sync_playwright  # of the test environment
+    from playwright.sync_api import sync_playwright  # a test dependency
 
     with running_cluster(Kind.KVORUM) as cluster, sync_playwright() as playwright:
         member = cluster.members[0]

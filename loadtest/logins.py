@@ -1,7 +1,7 @@
-"""What hundreds of logins at once do to others: `.venv/bin/python -m loadtest.logins`.
+"""Measures how hundreds of concurrent logins affect other clients: python -m loadtest.logins.
 
-One client puts and gets, one call at a time, first alone and then while all users log in together. A login costs 50 ms
-of CPU, so some hundred take seconds.
+One client runs sequential puts and gets, first on an idle server and then while all users log in. A login costs 50 ms
+of CPU, so a few hundred take seconds.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def main() -> None:
     """Prints the latencies at kvorum, then at etcd."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--logins", type=int, default=300)
-    parser.add_argument("--same-user", action="store_true", help="all log in as one user")
+    parser.add_argument("--same-user", action="store_true", help="use the same user for all logins")
     given = parser.parse_args()
     for kind in (Kind.KVORUM, Kind.REFERENCE):
         with running(kind) as server, grpc.insecure_channel(server.address) as channel:
@@ -44,7 +44,7 @@ def main() -> None:
 
 
 def measure(channel: grpc.Channel, names: list[str]) -> str:
-    """The latencies of one client's calls, alone and beside the logins of these users."""
+    """One client's latencies, before and during the logins of these users."""
 
     def call(path: str, request: Any, token: str = "") -> bytes:
         method = channel.unary_unary(f"/etcdserverpb.{path}")
@@ -73,11 +73,11 @@ def measure(channel: grpc.Channel, names: list[str]) -> str:
         took_s = time.perf_counter() - began
         for login in logins:
             login.result()
-    return f"{len(names)} logins in {took_s:.1f} s; alone {told(alone)}; meanwhile {told(beside)}"
+    return f"{len(names)} logins in {took_s:.1f} s; baseline {told(alone)}; during logins {told(beside)}"
 
 
 def latencies(calls: dict[str, Call], go_on: Callable[[], bool]) -> dict[str, list[float]]:
-    """Of each call in ms, one after the other."""
+    """Runs the calls sequentially and returns their latencies in ms."""
     took: dict[str, list[float]] = {name: [] for name in calls}
     while go_on():
         for name, call in calls.items():
@@ -88,7 +88,7 @@ def latencies(calls: dict[str, Call], go_on: Callable[[], bool]) -> dict[str, li
 
 
 def told(took: dict[str, list[float]]) -> str:
-    """Median, 99th percentile and the longest."""
+    """Formats the median, p99 and maximum."""
     parts = []
     for name, all_ms in took.items():
         p99 = statistics.quantiles(all_ms, n=100)[98]

@@ -1,4 +1,4 @@
-"""The requests that load is made of."""
+"""Builds the requests that the load tests send."""
 
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, WatchCreateRequest, WatchRequest
 
@@ -19,7 +19,7 @@ _STAMP_BYTES = 20
 
 
 def stamped_value(now_ns: int, size_bytes: int) -> bytes:
-    """A value that says when it was written; never smaller than the stamp."""
+    """A value with its write timestamp; never smaller than the timestamp."""
     return (b"%020d" % now_ns).ljust(size_bytes, b".")
 
 

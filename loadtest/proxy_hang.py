@@ -1,8 +1,8 @@
 """A million watches through a proxy: python -m loadtest.proxy_hang (see --help).
 
-Many clients, each with a watch without a start revision on each of a few hundred keys; then every key is written once.
-Every watch must get exactly that one event. A load like this was reported to make the reference's proxy hang; here it
-may show what it does. Printed: how long the creates took, how long until the last event, and the memory of the proxy.
+Many clients each watch a few hundred keys, without a start revision. Every key is then written once, and every watch
+must receive exactly that event. A similar load was reported to hang etcd's proxy, which can be tested here too. Prints
+the time to create the watches, the time to the last event, and the proxy's memory use.
 """
 
 import argparse
@@ -25,7 +25,7 @@ from loadtest.suite.loads import MIB
 
 
 class HangError(Exception):
-    """Not everything came."""
+    """Some responses or events did not arrive."""
 
 
 def key_of(number: int) -> bytes:
@@ -52,13 +52,13 @@ class Watching:
             self._fail(f"a watch was canceled: {reply.cancel_reason}")
         elif reply.created:
             if not 0 <= reply.watch_id < self._watches:
-                self._fail(f"a watch was given the id {reply.watch_id}")
+                self._fail(f"unexpected watch id {reply.watch_id}")
             self.created += 1
             if self.created == self._watches:
                 self.done.set()
         for event in reply.events:
             if event.kv.key != key_of(reply.watch_id) or self._seen[reply.watch_id]:
-                self._fail(f"watch {reply.watch_id} got {event.kv.key!r}, a second time or not its own")
+                self._fail(f"watch {reply.watch_id} got {event.kv.key!r}, a duplicate or the wrong key")
             self._seen[reply.watch_id] = 1
             self.events += 1
             if self.events == self._watches:
@@ -68,7 +68,7 @@ class Watching:
         self._fail(f"the stream ended with {code}: {text}")
 
     def on_writable(self) -> None:
-        """All creates fit."""
+        """Not needed: all create requests fit in the buffer."""
 
     def _fail(self, text: str) -> None:
         self.failure = self.failure or text
@@ -79,7 +79,7 @@ class Watching:
 
 
 async def _until_done(clients: Sequence[Watching], what: str, wanted: int, deadline: float) -> None:
-    """Every one is done; raises HangError."""
+    """Waits until all clients are done. Raises HangError."""
     try:
         async with asyncio.timeout_at(deadline):
             for client in clients:
@@ -100,9 +100,9 @@ MetricValues = dict[str, float | int]
 async def watch_all(
     proxy: Server, clients: int, watches: int, timeout_s: float, at_once: int = 200, figures: MetricValues | None = None
 ) -> MetricValues:
-    """Runs the load, with the creates of `at_once` clients under way at a time; the figures.
+    """Runs the load, with `at_once` clients creating watches concurrently, and returns the results.
 
-    Raises HangError; `figures`, when given, then has those that there are.
+    Raises HangError; `figures`, if given, then has the partial results.
     """
     figures = {} if figures is None else figures
     loop = asyncio.get_running_loop()
@@ -146,9 +146,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kind", choices=[kind.value for kind in Kind], default=Kind.KVORUM.value)
     parser.add_argument("--clients", type=int, default=3500)
-    parser.add_argument("--watches", type=int, default=300, help="of each client, and keys")
-    parser.add_argument("--at-once", type=int, default=200, help="clients whose creates are under way at a time")
-    parser.add_argument("--timeout-s", type=float, default=300.0, help="for the creates, and again for the events")
+    parser.add_argument("--watches", type=int, default=300, help="watches per client, one per key")
+    parser.add_argument("--at-once", type=int, default=200, help="clients that create watches concurrently")
+    parser.add_argument("--timeout-s", type=float, default=300.0, help="timeout of each phase: creates, then events")
     args = parser.parse_args()
     raise_fd_limit()
     kind = Kind(args.kind)

@@ -1,8 +1,8 @@
-"""Runs a locust scenario against servers of its own: python -m loadtest.run_scenario (see --help), or `make loadtest`.
+"""Runs a locust scenario on a temporary cluster: python -m loadtest.run_scenario (see --help), or `make loadtest`.
 
-Starts a cluster and, as --target asks, a proxy or a gateway in front of it, runs locust, and stops everything. Options
-that are not its own go to locust, which has the scenario's. The exit status is locust's: 1 when a call failed, or when
-an event was lost or came out of order.
+Starts a cluster and, depending on --target, a proxy or a gateway, runs locust, and stops everything. Unknown options,
+including the scenario's, are passed to locust. The exit status is locust's: 1 if a call failed, or if an event was lost
+or out of order.
 """
 
 import argparse
@@ -22,14 +22,14 @@ from loadtest.harness.proxies import running_gateway, running_proxy
 ROOT = Path(__file__).resolve().parent.parent
 SCENARIOS = Path(__file__).with_name("scenarios")
 TARGETS = ("member", "proxy", "gateway", "gateway+proxy")
-"""What clients speak to; the last one is a gateway in front of a proxy."""
+"""The components that clients can connect to; the last is a gateway in front of a proxy."""
 INTERRUPTED_S = 30.0
-"""In which locust must have ended after a Ctrl-C."""
+"""The time that locust has to exit after Ctrl-C."""
 NOISY_NEIGHBOUR = "noisy_neighbour"
 
 
 def names() -> list[str]:
-    """The scenarios there are."""
+    """The available scenarios."""
     return sorted(path.stem for path in SCENARIOS.glob("*.py") if path.stem != "__init__")
 
 
@@ -46,27 +46,29 @@ def _seconds(text: str) -> int:
     except ValueError:
         seconds = 0
     if seconds < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no time of a second or more, such as 30s or 1h30m")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a duration of at least 1s, such as 30s or 1h30m")
     return seconds
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m loadtest.run_scenario", description=__doc__.split("\n\n")[1])
     parser.add_argument("scenario", choices=names())
-    parser.add_argument("--users", type=_count, default=20, help="how many at once (default 20)")
-    parser.add_argument("--duration", type=_seconds, default="10s", help="such as 30s or 5m (default 10s)")
-    parser.add_argument("--target", choices=TARGETS, default="member", help="what the users speak to")
-    parser.add_argument("--members", type=_count, default=1, help="of the cluster (default 1)")
-    parser.add_argument("--kind", type=Kind, choices=list(Kind), default=Kind.KVORUM, help="whose servers")
-    parser.add_argument("--tenants", type=_count, default=4, help=f"of {NOISY_NEIGHBOUR}, without the noisy one")
-    parser.add_argument("--noisy-limit", type=float, default=100.0, help="calls a second that the noisy one may make")
-    parser.add_argument("--web", action="store_true", help="locust's web page instead of a run, until Ctrl-C")
-    parser.add_argument("--results", type=Path, default=Path("loadtest-results"), help="folder for what locust writes")
+    parser.add_argument("--users", type=_count, default=20, help="concurrent users (default 20)")
+    parser.add_argument("--duration", type=_seconds, default="10s", help="run time, such as 30s or 5m (default 10s)")
+    parser.add_argument("--target", choices=TARGETS, default="member", help="component that the users connect to")
+    parser.add_argument("--members", type=_count, default=1, help="cluster size (default 1)")
+    parser.add_argument(
+        "--kind", type=Kind, choices=list(Kind), default=Kind.KVORUM, help="kvorum, or reference for etcd"
+    )
+    parser.add_argument("--tenants", type=_count, default=4, help=f"quiet tenants in {NOISY_NEIGHBOUR}")
+    parser.add_argument("--noisy-limit", type=float, default=100.0, help="noisy tenant's rate limit, in calls/s")
+    parser.add_argument("--web", action="store_true", help="serve locust's web UI until Ctrl-C instead of running")
+    parser.add_argument("--results", type=Path, default=Path("loadtest-results"), help="folder for locust's reports")
     return parser
 
 
 def namespaces_file(tenants: int, noisy_limit: float) -> str:
-    """The tenants of `noisy_neighbour`, known by the server name that they ask for; one of them has a limit."""
+    """The tenants of `noisy_neighbour`, identified by server name; the noisy one has a rate limit."""
     lines = ["tenants:"]
     for name in [*(f"tenant-{number}" for number in range(tenants)), "noisy"]:
         lines += [f"  - name: {name}", f"    namespace: {name}/", f"    authorities: [{name}.loadtest]"]
@@ -75,12 +77,12 @@ def namespaces_file(tenants: int, noisy_limit: float) -> str:
 
 
 def tenants_by_name(options: argparse.Namespace) -> bool:
-    """A proxy of ours tells the tenants apart; without one they have keys that begin differently."""
+    """Whether a kvorum proxy identifies the tenants; otherwise they use different key prefixes."""
     return bool(options.scenario == NOISY_NEIGHBOUR and "proxy" in options.target and options.kind is Kind.KVORUM)
 
 
 def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[str]:
-    """What runs the scenario against these addresses; it writes files whose names begin with `stem`."""
+    """The locust command line for these addresses; its output file names begin with `stem`."""
     command = [sys.executable, "-m", "locust", "-f", str(SCENARIOS / f"{options.scenario}.py"), "--host", host]
     command += ["--users", str(options.users), "--spawn-rate", str(min(options.users, 100))]
     if not options.web:
@@ -93,7 +95,7 @@ def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[s
 
 
 def run(options: argparse.Namespace, others: Sequence[str]) -> int:
-    """Starts everything, runs locust with these further options, stops everything; locust's exit status."""
+    """Starts the servers, runs locust with the extra options, stops the servers, and returns locust's exit status."""
     stem = options.results.resolve() / f"{options.scenario}-{options.target}-{datetime.now():%Y%m%d-%H%M%S}"
     stem.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
@@ -113,7 +115,7 @@ def run(options: argparse.Namespace, others: Sequence[str]) -> int:
         with subprocess.Popen([*command, *others], cwd=ROOT) as locust:
             try:
                 status = locust.wait()
-            except KeyboardInterrupt:  # so was locust
+            except KeyboardInterrupt:  # locust got the signal too
                 status = locust.wait(INTERRUPTED_S)
     if not options.web:
         print(f"\n{options.scenario} through {options.target}: {'passed' if status == 0 else 'FAILED'}")

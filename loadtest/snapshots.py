@@ -1,8 +1,7 @@
-"""Snapshots of a full store, kvorum beside etcd 3.5.1: python -m loadtest.snapshots (see --help).
+"""Benchmarks snapshots of a large store, kvorum against etcd 3.5.1: python -m loadtest.snapshots (see --help).
 
-Each server is filled with keys, and a snapshot is saved while nothing else goes on. Then puts come at a steady rate, in
-turn alone and while snapshots are saved one after the other. Printed are the time and the memory that a snapshot takes,
-and how long puts wait.
+Each server is filled with keys and saves a snapshot while idle. It then serves puts at a steady rate, alternately with
+and without back-to-back snapshots. Prints a snapshot's duration and memory use, and the put latency.
 """
 
 import argparse
@@ -27,13 +26,13 @@ TURN_S = 0.001
 
 
 def begin_snapshot(server: Server, file: Path) -> subprocess.Popen[bytes]:
-    """`etcdctl snapshot save`, under way."""
+    """Starts `etcdctl snapshot save`."""
     tool = [str(reference_tool("etcdctl")), f"--endpoints={server.address}", "snapshot", "save", str(file)]
     return subprocess.Popen(tool, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
 def memory_of(server: Server, work: Callable[[], None]) -> int:
-    """By how many bytes the server grew, at most, while `work` was done."""
+    """The server's peak memory growth during `work`, in bytes."""
     before = peak = processes.pss_bytes(server.pid)
     done = threading.Event()
 
@@ -43,7 +42,7 @@ def memory_of(server: Server, work: Callable[[], None]) -> int:
             try:
                 peak = max(peak, processes.pss_bytes(server.pid))
             except (FileNotFoundError, ProcessLookupError):
-                continue  # a process has just ended
+                continue  # a process has just exited
 
     thread = threading.Thread(target=look)
     thread.start()
@@ -56,9 +55,9 @@ def memory_of(server: Server, work: Callable[[], None]) -> int:
 
 
 def pace(connection: Connection, messages: Iterator[bytes], rate: int, is_over: Callable[[], bool]) -> list[float]:
-    """Sends `rate` requests a second until it is over; the seconds that each waited from when it was due.
+    """Sends `rate` requests per second until `is_over`. Returns latencies in seconds, from the scheduled send times.
 
-    Replies to one connection come in order.
+    Responses on one connection arrive in order.
     """
     waits: list[float] = []
     due: deque[float] = deque()
@@ -84,7 +83,7 @@ def pace(connection: Connection, messages: Iterator[bytes], rate: int, is_over: 
 
 
 def figures(waits: list[float]) -> str:
-    """Median, the slowest hundredth, and the slowest."""
+    """Formats the median, p99 and maximum."""
     shown = {"p50": median(waits), "p99": quantiles(waits, n=100)[98], "max": max(waits)}
     return "  ".join(f"{name} {wait_s * 1e3:6.1f} ms" for name, wait_s in shown.items())
 
@@ -105,7 +104,7 @@ def measure(server: Server, keys: int, value_bytes: int, rate: int, rounds: int,
         saving = begin_snapshot(server, file)
         meanwhile = pace(connections[0], messages, rate, lambda saving=saving: saving.poll() is not None)  # type: ignore[misc]
         _check(saving)
-        print(f"{name:9}  {rate} puts/s alone             {figures(alone)}")
+        print(f"{name:9}  {rate} puts/s baseline          {figures(alone)}")
         print(f"{name:9}  {rate} puts/s during a snapshot {figures(meanwhile)}", flush=True)
     for connection in connections:
         connection.close()
@@ -113,16 +112,16 @@ def measure(server: Server, keys: int, value_bytes: int, rate: int, rounds: int,
 
 def _check(saving: subprocess.Popen[bytes]) -> None:
     if saving.wait():
-        raise RuntimeError(f"etcdctl snapshot save ended with {saving.returncode}")
+        raise RuntimeError(f"etcdctl snapshot save exited with {saving.returncode}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--value-bytes", type=int, default=256)
-    parser.add_argument("--rate", type=int, default=10_000, help="puts a second (default 10000)")
+    parser.add_argument("--rate", type=int, default=10_000, help="puts per second (default 10000)")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--kind", choices=[kind.value for kind in Kind], help="one server alone")
+    parser.add_argument("--kind", choices=[kind.value for kind in Kind], help="measure only this server")
     args = parser.parse_args()
     for kind in Kind:
         if args.kind in (None, kind.value):

@@ -1,7 +1,7 @@
-"""What users cost: python -m loadtest.users_cost [--rounds N].
+"""Measures the overhead of authentication: python -m loadtest.users_cost [--rounds N].
 
-Two members of kvorum, one with users on, get the same puts and gets in turn, there as a user with a role of three
-ranges. Printed is the CPU per request, and how it compares within a round.
+Two kvorum members alternately serve the same puts and gets. One has authentication enabled, and its user has a role
+with three ranges. Prints the CPU time per request and the ratio within a round.
 """
 
 import argparse
@@ -24,7 +24,7 @@ def grant(key: bytes, end: bytes) -> Message:
 
 
 def turn_on(server: Server) -> str:
-    """Users are on from here; returns the token of one."""
+    """Enables authentication and returns a user's token."""
     steps = [
         ("UserAdd", rpc.AuthUserAddRequest(name="root", password="root")),
         ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user="root", role="root")),
@@ -59,8 +59,8 @@ def main() -> None:
             ratios = sorted(b / a for a, b in zip(*spent.values(), strict=True))
             quarter = len(ratios) // 4
             print(
-                f"{case}: {off:.1f} us without users, {on:.1f} with. Ratio of a round: {median(ratios):.3f}, "
-                f"half of them from {ratios[quarter]:.3f} to {ratios[-1 - quarter]:.3f}",
+                f"{case}: {off:.1f} us without auth, {on:.1f} with. Ratio per round: {median(ratios):.3f}, "
+                f"interquartile range {ratios[quarter]:.3f} to {ratios[-1 - quarter]:.3f}",
                 flush=True,
             )
 

@@ -1,4 +1,4 @@
-"""CPU of kvorum's wire per unary echo request, measured with h2load.
+"""Measures the CPU time of `kvorum.wire` per unary echo request, with h2load.
 
     python -m loadtest.wire_echo [--loop uvloop|asyncio] [--seconds 3] [--size 256]
 
@@ -59,7 +59,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--loop", choices=["uvloop", "asyncio"], default="uvloop")
     parser.add_argument("--seconds", type=int, default=3)
-    parser.add_argument("--size", type=int, default=256, help="bytes of the message")
+    parser.add_argument("--size", type=int, default=256, help="message size in bytes")
     parser.add_argument("--connections", type=int, default=8)
     parser.add_argument("--streams", type=int, default=32)
     arguments = parser.parse_args()

@@ -1,4 +1,4 @@
-"""Writes the blocking face of the client library's calls from the asyncio one: same names, arguments and docstrings.
+"""Generates the blocking client's methods from the asyncio ones, with the same names, arguments and docstrings.
 
 python -m ops.blocking_calls > kvorum/client/blocking/calls.py
 """
@@ -18,7 +18,7 @@ SOURCES: Final = (
 )
 
 IN_LOOP: Final = ("snapshot",)
-"""Calls that do more than ask."""
+"""Calls that need an event loop from the start."""
 
 HEAD: Final = '''"""The blocking client's unary methods, generated from the asyncio ones by ops/blocking_calls.py."""
 

@@ -1,10 +1,11 @@
-"""An authority of one's own, and certificates for a cluster: python -m ops.certificates FOLDER infra0=10.0.0.10,…
+"""Creates a private CA and TLS certificates for a cluster: python -m ops.certificates FOLDER infra0=10.0.0.10,…
 
-Makes in FOLDER the authority (ca.pem, ca.key), and NAME.pem and NAME.key for each that is asked for. What is there
-already stays, unless it ends soon or lacks a host: then it is renewed, with the key it has. So the same command, or one
-with the folder alone, renews all when it runs daily; members and proxies use renewed files without a restart.
+Writes the CA (ca.pem, ca.key) to FOLDER, and NAME.pem and NAME.key for each requested name. An existing certificate is
+renewed, with the same key, only if it expires soon or lacks a host. To keep all certificates valid, run the command
+daily, with the same arguments or only FOLDER. Members and proxies reload renewed files without a restart.
 
-ca.key signs whatever is let in. Keep it on this machine; each other one gets ca.pem and files of its own.
+Anyone with ca.key can issue trusted certificates. Keep it on this machine; copy only ca.pem and a host's own files to
+each host.
 """
 
 import argparse
@@ -27,14 +28,14 @@ SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUT
 
 
 class CertificateError(Exception):
-    """Why there are no certificates, for the user."""
+    """A failure to create certificates, with a message for the user."""
 
 
 class Wanted(NamedTuple):
-    """A certificate: the name of its files, the hosts and addresses that it is for, and whether it names itself.
+    """A requested certificate: its file name, its host names and addresses, and whether it has a common name.
 
-    A member that asks for users takes a client for the one whom the certificate's common name tells. A proxy speaks for
-    many, so its certificate must have none.
+    With authentication enabled, a member uses the common name as the user name. A proxy acts for many users, so its
+    certificate must have none.
     """
 
     name: str
@@ -43,7 +44,7 @@ class Wanted(NamedTuple):
 
 
 class Validity(NamedTuple):
-    """Certificates are made at `now`, for so many days, and renewed when less than `renew_days` are left."""
+    """A validity period that starts at `now`. A certificate is renewed when less than `renew_days` remain."""
 
     now: datetime.datetime
     days: int
@@ -54,7 +55,7 @@ class Validity(NamedTuple):
 
 
 class Authority:
-    """The authority in a folder; made when there is none. Raises CertificateError."""
+    """The CA in a directory, created if missing. Raises CertificateError."""
 
     def __init__(self, folder: Path, validity: Validity) -> None:
         self._folder = folder
@@ -62,20 +63,20 @@ class Authority:
         self._key = _key(folder / f"{AUTHORITY}.key")
         path = folder / f"{AUTHORITY}.pem"
         before = _read(path) if path.exists() else None
-        # It must outlive what it signs. With its old key and name it fits to all that it has signed before.
+        # The CA must outlive its certificates. Renewing it with the same key and name keeps them valid.
         needed = datetime.timedelta(validity.days + validity.renew_days)
         self.outcome = "made" if before is None else "valid"
         if before is None or before.not_valid_after_utc - validity.now < needed:
             name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"kvorum {os.urandom(4).hex()}")])
             if before is not None:
                 name = before.subject
-                self.outcome = "renewed: every machine needs the new one"
+                self.outcome = "renewed: copy it to every host"
             before = self._sign(name, name, self._key.public_key(), (), max(AUTHORITY_DAYS, needed.days))
             _write(path, before.public_bytes(serialization.Encoding.PEM), 0o644)
         self.certificate = before
 
     def provide(self, wanted: Wanted) -> str:
-        """See that the certificate is there, is valid for long enough, and has these hosts; says what was done."""
+        """Ensures that the certificate exists, is valid long enough and covers its hosts. Returns the outcome."""
         path = self._folder / f"{wanted.name}.pem"
         outcome = "made"
         if path.exists():
@@ -95,7 +96,7 @@ class Authority:
         return outcome
 
     def known(self) -> Iterator[Wanted]:
-        """The certificates in the folder that it has signed. Others may lie there, too, and lists of revoked ones."""
+        """The certificates in the folder that this CA issued, ignoring other certificates and CRLs."""
         for path in sorted(self._folder.glob("*.pem")):
             if path.stem != AUTHORITY and path.with_suffix(".key").exists():
                 there = _read(path)
@@ -105,7 +106,7 @@ class Authority:
     def _sign(
         self, subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], days: int
     ) -> x509.Certificate:
-        """One for hosts may serve and call, as members do; one without only calls. The authority's own signs."""
+        """Issues a certificate: for server and client use with `hosts`, else client only; a CA if self-issued."""
         is_authority = subject == issuer
         builder = (
             x509.CertificateBuilder()
@@ -113,7 +114,7 @@ class Authority:
             .issuer_name(issuer)
             .public_key(key)
             .serial_number(x509.random_serial_number())
-            .not_valid_before(self._validity.now - datetime.timedelta(minutes=5))  # clocks differ
+            .not_valid_before(self._validity.now - datetime.timedelta(minutes=5))  # allows for clock skew
             .not_valid_after(self._validity.now + datetime.timedelta(days))
             .add_extension(
                 x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), critical=True
@@ -131,7 +132,7 @@ class Authority:
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The hosts and addresses that it is for."""
+    """The certificate's host names and IP addresses."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -151,7 +152,7 @@ def _host(host: str) -> x509.GeneralName:
 
 
 def usage_of(is_authority: bool) -> x509.KeyUsage:
-    """What its key may do."""
+    """The key usage of a CA or leaf certificate."""
     return x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=is_authority,
@@ -166,7 +167,7 @@ def usage_of(is_authority: bool) -> x509.KeyUsage:
 
 
 def _key(path: Path) -> ec.EllipticCurvePrivateKey:
-    """The key in a file; made when there is none."""
+    """Loads a private key, creating it if missing."""
     if not path.exists():
         key = ec.generate_private_key(ec.SECP256R1())
         pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
@@ -175,9 +176,9 @@ def _key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         read = serialization.load_pem_private_key(path.read_bytes(), None)
     except (ValueError, TypeError) as error:
-        raise CertificateError(f"{path} holds no key that can be used: {error}") from None
+        raise CertificateError(f"{path} contains no usable private key: {error}") from None
     if not isinstance(read, ec.EllipticCurvePrivateKey):
-        raise CertificateError(f"{path} was not made by this command")
+        raise CertificateError(f"{path} was not created by this command")
     return read
 
 
@@ -185,11 +186,11 @@ def _read(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError as error:
-        raise CertificateError(f"{path} holds no certificate: {error}") from None
+        raise CertificateError(f"{path} contains no certificate: {error}") from None
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Whole or not at all; a file that is replaced keeps its owner and rights."""
+    """Writes atomically; a replaced file keeps its owner and permissions."""
     temporary = path.with_name(path.name + ".tmp")
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode), "wb") as file:
         if path.exists():
@@ -203,9 +204,9 @@ def _write(path: Path, data: bytes, mode: int) -> None:
 
 
 def provide(folder: Path, wanted: Sequence[Wanted], validity: Validity) -> list[tuple[str, str, datetime.datetime]]:
-    """See that the authority and all certificates are there and valid for long enough, those in the folder included.
+    """Creates or renews the CA, the requested certificates, and those already in the folder, as needed.
 
-    Returns (name, what was done, its end). Raises CertificateError and OSError.
+    Returns (name, outcome, expiry) for each. Raises CertificateError or OSError.
     """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     authority = Authority(folder, validity)
@@ -226,14 +227,14 @@ def _served(text: str) -> Wanted:
 
 def _name(text: str) -> str:
     if not text or text == AUTHORITY or text != Path(text).name or text.startswith("."):
-        raise argparse.ArgumentTypeError(f'"{text}" cannot be the name of a file here')
+        raise argparse.ArgumentTypeError(f'"{text}" is not a valid certificate name')
     return text
 
 
 def _days(text: str) -> int:
     days = int(text)
     if not 0 < days <= AUTHORITY_DAYS:
-        raise argparse.ArgumentTypeError(f"{text} is not in 1 to {AUTHORITY_DAYS}")
+        raise argparse.ArgumentTypeError(f"{text} is not between 1 and {AUTHORITY_DAYS}")
     return days
 
 
@@ -243,12 +244,21 @@ def main() -> None:
     )
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument(
-        "members", nargs="*", type=_served, metavar="NAME=HOST,…", help="members, by names and addresses"
+        "members", nargs="*", type=_served, metavar="NAME=HOST,…", help="issue a member certificate for these hosts"
     )
-    parser.add_argument("--client", action="append", type=_name, default=[], metavar="NAME", help="of a client or user")
-    parser.add_argument("--proxy", action="append", type=_served, default=[], metavar="NAME=HOST,…", help="of a proxy")
-    parser.add_argument("--days", type=_days, default=365, help="validity of each (default 365)")
-    parser.add_argument("--renew-days", type=_days, default=30, help="renew what ends within so many days (default 30)")
+    parser.add_argument(
+        "--client",
+        action="append",
+        type=_name,
+        default=[],
+        metavar="NAME",
+        help="issue a client certificate for this user",
+    )
+    parser.add_argument(
+        "--proxy", action="append", type=_served, default=[], metavar="NAME=HOST,…", help="issue a proxy certificate"
+    )
+    parser.add_argument("--days", type=_days, default=365, help="certificate validity in days (default 365)")
+    parser.add_argument("--renew-days", type=_days, default=30, help="renew this many days before expiry (default 30)")
     args = parser.parse_args()
     wanted = [
         *args.members,

@@ -1,7 +1,7 @@
-"""A cluster on this machine: python -m ops.local_cluster (see --help), or `make cluster`.
+"""Runs a local cluster: python -m ops.local_cluster (see --help), or `make cluster`.
 
-Each member has its data in FOLDER/NAME and its log in FOLDER/NAME.log. Ctrl-C stops all, the last one started first; a
-start with the same folder goes on with its data.
+Each member stores its data in FOLDER/NAME and logs to FOLDER/NAME.log. Ctrl-C stops the members in reverse start order.
+Starting again with the same folder reuses the data.
 """
 
 import argparse
@@ -24,14 +24,14 @@ from ops import certificates
 READY_TIMEOUT_S = 60.0
 POLL_S = 0.05
 DEFAULT_PORTS = (2379, 22379, 32379, 42379, 52379)
-"""Of clients; peers use the next one."""
+"""Client ports; each peer port is one higher."""
 DESCRIPTION_NAME = "cluster.json"
 CLIENT = "client"
 TAIL_LINES = 5
 
 
 class ClusterError(Exception):
-    """Why there is no cluster, for the user."""
+    """A failure to run the cluster, with a message for the user."""
 
 
 class Member(Server):
@@ -52,7 +52,7 @@ class Member(Server):
 
 
 def client_tool() -> str:
-    """The one that is installed beside this Python, as it can be typed here."""
+    """The command that runs this Python environment's client tool."""
     path = Path(sys.executable).with_name("kvorumctl")
     if not path.exists():
         return "etcdctl"
@@ -71,7 +71,7 @@ def tls_flags(folder: Path, name: str) -> dict[str, str]:
 
 
 def provide_certificates(folder: Path, names: Sequence[str]) -> None:
-    """Make those of the members, and one for a client; renew them when they end soon. Raises ClusterError."""
+    """Creates or renews the members' certificates and one client certificate. Raises ClusterError."""
     wanted = [certificates.Wanted(name, ("127.0.0.1", "localhost")) for name in names]
     validity = certificates.Validity(datetime.datetime.now(datetime.UTC), days=365, renew_days=30)
     try:
@@ -81,7 +81,7 @@ def provide_certificates(folder: Path, names: Sequence[str]) -> None:
 
 
 class LocalCluster(ServerGroup[Member]):
-    """All members, from their start to their stop. With TLS, `tls` is the folder of the certificates."""
+    """The members of a local cluster. With TLS, `tls` is the certificate directory."""
 
     def __init__(
         self, folder: Path, ports: Sequence[int], program: Sequence[str], flags: Sequence[str], tls: Path | None = None
@@ -94,7 +94,7 @@ class LocalCluster(ServerGroup[Member]):
         self._signal: signal.Signals | None = None
 
     def run(self, out: IO[str]) -> int:
-        """Until a signal says stop or no member is left; returns the exit status."""
+        """Runs until a stop signal or until all members have exited. Returns the exit status."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
         try:
@@ -108,7 +108,7 @@ class LocalCluster(ServerGroup[Member]):
         self._signal = signal.Signals(number)
 
     def _start(self, out: IO[str]) -> None:
-        """Returns when all serve, or when told to stop; raises ClusterError when one ends before."""
+        """Waits until all members are ready or a stop is requested. Raises ClusterError if a member exits first."""
         began = time.monotonic()
         for member in self.members:
             member.launch()
@@ -129,7 +129,7 @@ class LocalCluster(ServerGroup[Member]):
         )
 
     def _watch(self, out: IO[str]) -> None:
-        """Reports members that end, until told to stop or none is left."""
+        """Reports members that exit, until a stop is requested or none is left."""
         while self._signal is None:
             for member in self.running:
                 if reason := member.exit_reason():
@@ -158,13 +158,13 @@ class LocalCluster(ServerGroup[Member]):
 def prepare(
     folder: Path, size: int | None, ports: Sequence[int] | None, fresh: bool, tls: bool = False
 ) -> tuple[list[int], bool]:
-    """The members' client ports, and whether they speak TLS: as the folder was made, or anew, which it then remembers.
+    """The client ports and whether TLS is enabled: read from an existing folder, or recorded in a new one.
 
-    Raises ClusterError when the folder holds something else than what is asked for.
+    Raises ClusterError if the folder's contents do not match the arguments.
     """
     description = folder / DESCRIPTION_NAME
     if folder.exists() and not description.exists() and any(folder.iterdir()):
-        raise ClusterError(f"{folder} is no cluster of this command")
+        raise ClusterError(f"{folder} is not empty and was not created by this command")
     if fresh and folder.exists():
         shutil.rmtree(folder)
     if description.exists():
@@ -188,14 +188,14 @@ def prepare(
 def _ports(text: str) -> list[int]:
     ports = [int(part) for part in text.split(",")]
     if not all(0 < port < 65535 for port in ports) or len({*ports, *(port + 1 for port in ports)}) != 2 * len(ports):
-        raise argparse.ArgumentTypeError(f"{text}: each member takes a port and the one after it")
+        raise argparse.ArgumentTypeError(f"{text}: each member needs its own two consecutive ports")
     return ports
 
 
 def _size(text: str) -> int:
     size = int(text)
     if not 1 <= size <= len(DEFAULT_PORTS):
-        raise argparse.ArgumentTypeError(f"{text} is not in 1 to {len(DEFAULT_PORTS)}")
+        raise argparse.ArgumentTypeError(f"{text} is not between 1 and {len(DEFAULT_PORTS)}")
     return size
 
 
@@ -204,18 +204,23 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m ops.local_cluster", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--size", type=_size, help="number of members (default 3, or what the folder has)")
-    parser.add_argument("--folder", type=Path, default=Path("cluster.kvorum"), help="default ./cluster.kvorum")
+    parser.add_argument("--size", type=_size, help="number of members (default 3, or the existing cluster's)")
+    parser.add_argument(
+        "--folder",
+        type=Path,
+        default=Path("cluster.kvorum"),
+        help="folder for data and logs (default ./cluster.kvorum)",
+    )
     parser.add_argument("--fresh", action="store_true", help="remove the folder's members and their data first")
     parser.add_argument(
-        "--ports", type=_ports, help=f"of clients, peers use the next one (default {default_ports}, or the folder's)"
+        "--ports", type=_ports, help=f"client ports; peers use port + 1 (default {default_ports}, or the folder's)"
     )
     parser.add_argument(
         "--tls",
         action="store_true",
-        help="speak TLS, with certificates in FOLDER/certificates, and ask clients for one",
+        help="enable mTLS, with certificates in FOLDER/certificates",
     )
-    parser.add_argument("--program", help="another server that takes the same flags (default kvorum)")
+    parser.add_argument("--program", help="server binary that accepts etcd's flags (default kvorum)")
     parser.add_argument(
         "flags", nargs="*", metavar="-- FLAG", help="flags for every member, such as -- --log-level=debug"
     )

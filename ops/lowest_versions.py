@@ -1,9 +1,9 @@
-"""Constraints for pip that take the lowest version which pyproject.toml allows of each package that a member needs.
+"""Prints pip constraints that pin each of a member's dependencies to the lowest version that pyproject.toml allows.
 
     python -m ops.lowest_versions > lowest.txt
 
-Tools of the tests stay at their newest: they ask for newer versions of each other than their ranges' ends. What they
-ask for of a package that a member needs is in `FOR_TOOLS`.
+Test tools are not pinned, because they require newer versions of each other than their lower bounds. `FOR_TOOLS` has
+their requirements on a member's dependencies.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 _REQUIREMENT: Final = re.compile(r"(?P<name>[\w.-]+) *(?:==|>=) *(?P<version>[\w.]+)")
 
 FOR_TOOLS: Final = {"protobuf": "7.35.1"}
-"""grpcio-tools."""
+"""Required by grpcio-tools."""
 
 
 def lowest(project: str) -> list[str]:
@@ -25,7 +25,7 @@ def lowest(project: str) -> list[str]:
     for requirement in tomllib.loads(project)["project"]["dependencies"]:
         found = _REQUIREMENT.match(requirement)
         if found is None:
-            raise ValueError(f"{requirement} names no lowest version")
+            raise ValueError(f"{requirement} has no lower version bound")
         lines.append(f"{found['name']}=={FOR_TOOLS.get(found['name'], found['version'])}")
     return lines
 

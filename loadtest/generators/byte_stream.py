@@ -1,8 +1,8 @@
-"""Bytes through a relay, as many as go: python -m loadtest.generators.byte_stream ADDRESS|sink ... (see --help).
+"""Raw TCP throughput generator: python -m loadtest.generators.byte_stream ADDRESS|sink ... (see --help).
 
-With `sink` it listens, writes its address, and reads what comes, answering once it has as much as a connection
-announced. With an address it connects there, writes `ready`, waits for a line on standard input, sends, waits
-for the answers, and writes one JSON line: bytes, seconds.
+With `sink`, it listens, prints its address, and acknowledges each connection after reading the announced size. With an
+address, it connects, prints `ready`, waits for a line on standard input, sends, waits for the acknowledgements, and
+prints one JSON line: bytes, seconds.
 """
 
 import argparse
@@ -18,8 +18,8 @@ TIMEOUT_S = 120.0
 
 
 def serve(connection: socket.socket) -> None:
-    """Read as much as the first eight bytes say, and answer. (The end of a stream would say it too, but the reference's
-    gateway passes no end on before it closes both ways.)"""
+    """Reads the size given by the first eight bytes, then acknowledges. EOF cannot mark the end, because etcd's gateway
+    does not forward a half-close."""
     buffer = bytearray(1 << 20)
     with connection:
         left = int.from_bytes(connection.recv(8, socket.MSG_WAITALL), "big")
@@ -29,7 +29,7 @@ def serve(connection: socket.socket) -> None:
 
 
 def sink() -> None:
-    """Until standard input ends."""
+    """Serves until standard input closes."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         print(f"127.0.0.1:{listener.getsockname()[1]}", flush=True)
 
@@ -50,7 +50,7 @@ def send(connection: socket.socket, size: int) -> None:
         left -= connection.send(view[: min(left, len(CHUNK))])
     answer = connection.recv(100)
     if answer != b"all":
-        raise SystemExit(f"sent {size} bytes, the sink says {answer!r}")
+        raise SystemExit(f"sent {size} bytes, the sink reported {answer!r}")
 
 
 def together(count: int, run: Callable[[int], None]) -> None:

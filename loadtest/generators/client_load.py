@@ -1,9 +1,9 @@
-"""One load by one client library, as a program: it imports no other, since most cannot share a process.
+"""Runs one workload with one client library. It imports no other library, since most cannot share a process.
 
     python loadtest/generators/client_load.py LIBRARY CASE ADDRESS COUNT
 
-prints the operations a second and the CPU of this process for each, in microseconds. Libraries: `kvorum`,
-`kvorum-asyncio`, `pyetcd` (python-etcd3 as etcd-sdk-python distributes it), `aetcd`.
+Prints operations per second and this process's CPU time per operation, in microseconds. Libraries: `kvorum`,
+`kvorum-asyncio`, `pyetcd` (python-etcd3 as distributed by etcd-sdk-python), `aetcd`.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ def events_of(db: Any) -> Iterator[object]:
 
 
 def measure(case: str, count: int, put: Callable[[], Any], get: Callable[[], Any], watch: Callable[[], Any]) -> None:
-    """A library whose calls block."""
+    """Measures a blocking library."""
     put()
     if case == "events":
         events = watch()
@@ -66,7 +66,7 @@ def measure(case: str, count: int, put: Callable[[], Any], get: Callable[[], Any
         for thread in threads:
             thread.join()
 
-    run()  # what a process does but once does not count
+    run()  # warm-up, to exclude one-time costs
     left[0] = count
     told(count, run)
 
@@ -116,7 +116,7 @@ async def measure_asyncio(
     get: Callable[[], Awaitable[Any]],
     watch: Callable[[], AsyncIterator[Any]],
 ) -> None:
-    """A library for asyncio."""
+    """Measures an asyncio library."""
     await put()
     if case == "events":
         events = watch()

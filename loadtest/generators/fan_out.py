@@ -1,8 +1,8 @@
-"""The process that watches: python -m loadtest.generators.fan_out ADDRESS ... (see --help).
+"""Watch fan-out load generator: python -m loadtest.generators.fan_out ADDRESS ... (see --help).
 
-It opens connections, creates watchers of one key, writes `ready`, waits for a line on standard input, puts the key
-again and again, each time when every watcher has had the last event, and writes one JSON line: deliveries, seconds.
-Each watcher must get each revision once and in order, else the run fails.
+It connects, creates watchers of one key, prints `ready` and waits for a line on standard input. It then puts the key
+repeatedly, each time after every watcher has received the previous event, and prints one JSON line: deliveries,
+seconds. The run fails unless each watcher receives each revision exactly once and in order.
 """
 
 import argparse
@@ -47,13 +47,13 @@ class Watching:
         self._unread = bytearray()
         self._partial = b""
         create = grpc_message(watch_request(KEY))
-        # a request of many messages: created in batches that no flow-control window can hold up
+        # Sent in batches small enough that flow control never blocks them.
         self._creates = [create] * watchers
         self.connection.socket.sendall(frame(HEADERS, END_HEADERS, 1, header_blocks(path)[0]))
         self.create_more()
 
     def create_more(self) -> None:
-        """Sends the next creates, never more than 200 ahead of their answers."""
+        """Sends more create requests, with at most 200 in flight."""
         batch, self._creates = self._creates[:200], self._creates[200:]
         if batch:
             self.connection.socket.sendall(frame(DATA, 0, 1, b"".join(batch)))
@@ -77,7 +77,7 @@ class Watching:
             elif kind == PING and not flags & ACK:
                 self.connection.socket.sendall(frame(PING, ACK, 0, bytes(buffer[at + 9 : end])))
             elif kind in (RST_STREAM, GOAWAY):
-                raise LoadError(f"the server ended the watch: {bytes(buffer[at:end])!r}")
+                raise LoadError(f"the server closed the watch stream: {bytes(buffer[at:end])!r}")
             at = end
         del buffer[:at]
 
@@ -112,7 +112,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("address", help="host:port of the server")
     parser.add_argument("--connections", type=int, default=1)
-    parser.add_argument("--watchers", type=int, default=1000, help="on each connection's one stream")
+    parser.add_argument("--watchers", type=int, default=1000, help="watchers per connection, on one stream")
     parser.add_argument("--puts", type=int, default=50)
     args = parser.parse_args()
     malloc.keep_large_buffers()

@@ -1,7 +1,7 @@
-"""The process that loads a server: python -m loadtest.generators.generator ADDRESS PATH ... (see --help).
+"""Unary gRPC load generator: python -m loadtest.generators.generator ADDRESS PATH ... (see --help).
 
-It connects and warms up, writes `ready`, waits for a line on standard input, makes the requests, and writes one JSON
-line: requests, seconds. Whoever started it reads the server's CPU time between the two.
+It connects, warms up, prints `ready`, waits for a line on standard input, sends the requests, and prints one JSON line:
+requests, seconds. The parent process measures the server's CPU time between the two lines.
 """
 
 import argparse
@@ -19,13 +19,13 @@ from loadtest.messages import put_request
 
 
 def same(message: bytes) -> Iterator[bytes]:
-    """One message again and again."""
+    """Repeats one message indefinitely."""
     while True:
         yield message
 
 
 def fresh_puts(size_bytes: int) -> Iterator[bytes]:
-    """Puts of ever new keys, each with a value that cannot be compressed."""
+    """Puts of unique keys with incompressible values."""
     number = 0
     while True:
         yield grpc_message(put_request(b"/fill/%09d" % number, os.urandom(size_bytes // 2).hex().encode()))
@@ -75,21 +75,19 @@ def drive(connections: list[Connection], messages: Iterator[bytes], requests: in
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "address", help="host:port of the server, or of several, joined by commas: connections go round them"
-    )
-    parser.add_argument("path", help="the method, such as /etcdserverpb.KV/Put")
+    parser.add_argument("address", help="comma-separated host:port of the servers, used round-robin")
+    parser.add_argument("path", help="gRPC method, such as /etcdserverpb.KV/Put")
     parser.add_argument("--message", default="", help="the request's bytes in hex")
     parser.add_argument(
-        "--fresh-puts", type=int, metavar="BYTES", help="instead: puts of new keys, values of this size"
+        "--fresh-puts", type=int, metavar="BYTES", help="put new keys with values of this size, instead of --message"
     )
     parser.add_argument("--requests", type=int, required=True)
     parser.add_argument("--connections", type=int, default=1)
-    parser.add_argument("--streams", type=int, default=1, help="requests open at once on each connection")
-    parser.add_argument("--token", default="", help="of the user who asks")
-    parser.add_argument("--warm-up", type=int, default=0, metavar="REQUESTS", help="requests before the measured ones")
+    parser.add_argument("--streams", type=int, default=1, help="requests in flight per connection")
+    parser.add_argument("--token", default="", help="authentication token")
+    parser.add_argument("--warm-up", type=int, default=0, metavar="REQUESTS", help="unmeasured warm-up requests")
     args = parser.parse_args()
-    malloc.keep_large_buffers()  # else each of them is mapped afresh, which costs more than a lone request
+    malloc.keep_large_buffers()  # otherwise each buffer needs an mmap, which costs more than a request
     messages = fresh_puts(args.fresh_puts) if args.fresh_puts else same(grpc_message(bytes.fromhex(args.message)))
     addresses = itertools.cycle(args.address.split(","))
     connections = [

@@ -1,8 +1,8 @@
-"""gRPC over HTTP/2 on a plain socket, for load: many requests in one write, replies counted and checked, little else.
+"""A minimal gRPC client on a plain socket for load generation: it batches requests, and counts and checks responses.
 
-A load generator has to cost clearly less than the server it loads. So the header block of a connection's first request
-fills the dynamic table and all later ones are six indexes; a turn sends all its requests in one write; and replies are
-checked by their frames alone: each stream must end after exactly one whole message (a gRPC error carries none).
+A generator must use much less CPU than the server. The first request of a connection therefore fills the HPACK dynamic
+table, and later header blocks are six indexes. Each batch is one write. Responses are checked only by their frames:
+each stream must end after exactly one complete message (a gRPC error has none).
 """
 
 import socket
@@ -13,12 +13,12 @@ DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 MAX_WINDOW = (1 << 31) - 1
 DEFAULT_WINDOW = 65_535
-MAX_FRAME_BYTES = 16_384  # what every server takes (RFC 9113, section 6.5.2)
+MAX_FRAME_BYTES = 16_384  # accepted by every server (RFC 9113, section 6.5.2)
 TOP_UP_BYTES = 1 << 28
 
 
 class LoadError(Exception):
-    """The server did something other than answer."""
+    """The server sent something other than a successful response."""
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
@@ -37,8 +37,8 @@ def _indexed_literal(name: bytes, value: bytes) -> bytes:
 
 
 def header_blocks(path: bytes, token: bytes = b"") -> tuple[bytes, bytes]:
-    """(the first request's block, the block of every later one) of a connection that calls `path` alone, as the user
-    whose token it is."""
+    """The header blocks of the first and of all later requests, for a connection that calls only `path` with
+    `token`."""
     post, http = b"\x83", b"\x86"
     fields = (
         (b":path", path),
@@ -54,7 +54,7 @@ def header_blocks(path: bytes, token: bytes = b"") -> tuple[bytes, bytes]:
 
 
 class Connection:
-    """One connection: `send` many requests, `receive` what has come; `ended` counts whole, checked replies."""
+    """One connection: `send` writes a batch, `receive` reads, and `ended` counts complete, checked responses."""
 
     def __init__(self, address: str, path: bytes, token: bytes = b"") -> None:
         host, port = address.rsplit(":", 1)
@@ -75,7 +75,7 @@ class Connection:
         self.socket.close()
 
     def send(self, messages: list[bytes]) -> int:
-        """Sends a request for each message (already in gRPC framing) that the window has room for; returns how many."""
+        """Sends as many of the framed messages as fit in the window, one request each. Returns their number."""
         stream, window = self._next_stream, self.send_window
         block = self._first_block if stream == 1 else self._block
         out: list[bytes] = []
@@ -98,7 +98,7 @@ class Connection:
         return sent
 
     def receive(self) -> None:
-        """Waits for bytes and takes in all whole frames; raises LoadError for anything that is not an answer."""
+        """Waits for data and processes all complete frames. Raises LoadError for anything but a successful response."""
         data = self.socket.recv(1 << 20)
         if not data:
             raise LoadError(f"the server closed the connection after {self.ended} replies")

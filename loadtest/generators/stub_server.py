@@ -1,7 +1,7 @@
-"""A server that has every answer ready: python -m loadtest.generators.stub_server
+"""A stub server with canned responses: python -m loadtest.generators.stub_server
 
-It measures a client alone, as far as that can be: a get or a put costs the server a few microseconds, and events come
-as fast as they are read, each as a message of its own. It writes its address, and ends with its standard input.
+It lets a benchmark isolate the client: a get or put costs the server a few microseconds, and events are sent as fast as
+they are read, one per message. It prints its address, and exits when its standard input closes.
 """
 
 import asyncio
@@ -32,10 +32,10 @@ FIRST: Final = 2**21
 three of them."""
 
 TOGETHER: Final = 128
-"""Events that differ in the lowest byte alone."""
+"""The number of events that differ only in the lowest revision byte."""
 
 MARK: Final = b"\xf1\xf2\xf3"
-"""Where the higher bytes of a revision go."""
+"""A placeholder for the higher bytes of a revision."""
 
 AT_ONCE: Final = 16
 
@@ -48,8 +48,8 @@ UNARY: Final = {
 
 
 class StubResponses:
-    """Answers to unary calls, `AT_ONCE` in one write: so a client with many calls under way need not wait for them all,
-    and is as fast as it can be."""
+    """Responses to unary calls, `AT_ONCE` per write, so that a client with many calls in flight need not wait for all
+    of them."""
 
     def __init__(self, call_soon: CallSoon) -> None:
         self._call_soon = call_soon
@@ -57,7 +57,7 @@ class StubResponses:
         self.flush: Callable[[], None] = lambda: None
 
     def constant(self, answer: bytes) -> UnaryHandler:
-        """The same for everybody."""
+        """A handler with a fixed response."""
 
         def reply(connection: ServerConnection, stream_id: int, _head: Head, _message: bytes) -> None:
             if not self._due:
@@ -95,14 +95,14 @@ def events_from(revision: int) -> bytes:
 
 
 class Events:
-    """A watch: one put after the other, for as long as they are read."""
+    """A watch stream that sends put events for as long as the client reads them."""
 
     def __init__(self, stream: ServerStream) -> None:
         self._stream = stream
         self._revision = 0
 
     def on_message(self, message: bytes) -> None:
-        """The first begins it, and no other says anything to it."""
+        """The first message starts the events; later ones are ignored."""
         if not self._revision:
             asked = rpc.WatchRequest.FromString(message).create_request.start_revision
             self._revision = max(FIRST, asked - asked % TOGETHER)
@@ -118,11 +118,11 @@ class Events:
         self._stream.end()
 
     def on_cancel(self, reason: CancelReason) -> None:
-        """Nothing is kept of it."""
+        """There is no state to release."""
 
 
 async def serve() -> None:
-    """Until standard input ends."""
+    """Serves until standard input closes."""
     loop = asyncio.get_running_loop()
     answers = StubResponses(loop.call_soon)
     server = Server(
@@ -139,7 +139,7 @@ async def serve() -> None:
 
 @contextlib.contextmanager
 def ready_answers() -> Iterator[str]:
-    """Its address, while it runs in a process of its own."""
+    """Runs the stub server in a subprocess and yields its address."""
     command = [sys.executable, "-m", "loadtest.generators.stub_server"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None

@@ -1,4 +1,4 @@
-"""Starts and stops clusters of several members on loopback, of kvorum or of the reference."""
+"""Starts and stops multi-member kvorum or etcd clusters on loopback."""
 
 import contextlib
 import http.client
@@ -16,7 +16,7 @@ ASK_TIMEOUT_S = 2.0
 
 
 class RefusedError(Exception):
-    """A member answered a call with an error: its gRPC code and message."""
+    """A member's error response, with its gRPC code and message."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -24,13 +24,13 @@ class RefusedError(Exception):
 
 
 def ask(address: str, path: str, request: Mapping[str, Any], timeout_s: float = ASK_TIMEOUT_S) -> Any:
-    """The reply to a call through the JSON gateway; RefusedError for an error of the API, OSError without answer."""
+    """Makes a call through the JSON gateway. Raises RefusedError for an API error, or OSError without a response."""
     connection = http.client.HTTPConnection(address, timeout=timeout_s)
     try:
         connection.request("POST", path, json.dumps(request))
         response = connection.getresponse()
         reply = json.loads(response.read())
-    except (http.client.HTTPException, json.JSONDecodeError) as error:  # it ended while it answered
+    except (http.client.HTTPException, json.JSONDecodeError) as error:  # the member exited mid-response
         raise ConnectionError(f"{address}{path}: {error!r}") from None
     finally:
         connection.close()
@@ -40,7 +40,7 @@ def ask(address: str, path: str, request: Mapping[str, Any], timeout_s: float = 
 
 
 class MemberStatus(NamedTuple):
-    """How a member sees itself and its cluster; `leader` is 0 when it knows none."""
+    """A member's view of itself and its cluster; `leader` is 0 if it has no leader."""
 
     member_id: int
     leader: int
@@ -50,7 +50,7 @@ class MemberStatus(NamedTuple):
 
 
 def status(server: Server, timeout_s: float = ASK_TIMEOUT_S) -> MemberStatus:
-    """What that member says; raises as `ask`."""
+    """The member's status. Raises the same errors as `ask`."""
     reply = ask(server.address, "/v3/maintenance/status", {}, timeout_s)
     header = reply["header"]
     return MemberStatus(
@@ -63,7 +63,7 @@ def status(server: Server, timeout_s: float = ASK_TIMEOUT_S) -> MemberStatus:
 
 
 class Cluster(ServerGroup[Server]):
-    """Members m1, m2, … that found a cluster together when first started; `links` when they speak through relays."""
+    """Members m1, m2, … that bootstrap a cluster on first start. `links` is set if peer traffic uses relays."""
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class Cluster(ServerGroup[Server]):
         return next(member for member in self.members if member.name == name)
 
     def statuses(self, timeout_s: float = ASK_TIMEOUT_S) -> dict[str, MemberStatus]:
-        """What each running member that answers says."""
+        """The status of each running member that responds."""
         found = {}
         for member in self.running:
             if not member.suspended:
@@ -106,7 +106,7 @@ class Cluster(ServerGroup[Server]):
         return found
 
     def leader(self, timeout_s: float = ASK_TIMEOUT_S) -> Server | None:
-        """The member that says it leads, at the highest term when several do (one of them cut off), or None."""
+        """The member that claims leadership, or None. If several do during a partition, the highest term wins."""
         leaders = [
             (said.raft_term, name)
             for name, said in self.statuses(timeout_s).items()
@@ -115,7 +115,7 @@ class Cluster(ServerGroup[Server]):
         return self.member(max(leaders)[1]) if leaders else None
 
     def wait_for_leader(self, accept: Callable[[Server], bool] = lambda _: True) -> Server:
-        """A leader that is accepted, which a majority of all members agrees on."""
+        """Waits for a leader that a quorum agrees on and that satisfies `accept`."""
         found: list[Server] = []
 
         def agreed() -> bool:
@@ -130,10 +130,10 @@ class Cluster(ServerGroup[Server]):
         return found[0]
 
     def move_leader(self, target: Server, timeout_s: float = ASK_TIMEOUT_S) -> None:
-        """Asks the leader to hand on to `target`; raises as `ask`."""
+        """Transfers leadership to `target`. Raises the same errors as `ask`."""
         leader = self.leader()
         if leader is None:
-            raise RefusedError(14, "no member leads")
+            raise RefusedError(14, "the cluster has no leader")
         ask(
             leader.address,
             "/v3/maintenance/transfer-leadership",
@@ -142,9 +142,9 @@ class Cluster(ServerGroup[Server]):
         )
 
     def replace(self, member: Server, retry_s: float = READY_TIMEOUT_S, *, wait: bool = True) -> None:
-        """Removes a member through another, wipes its data, adds it anew and starts it: it joins with nothing.
+        """Removes a member through another one, wipes its data, re-adds it and starts it.
 
-        Without `wait` it may still be on its way when this returns.
+        Without `wait`, it may still be starting when this returns.
         """
         others = [other for other in self.running if other is not member]
         via = others[0]
@@ -155,7 +155,7 @@ class Cluster(ServerGroup[Server]):
             def try_once() -> bool:
                 try:
                     ask(via.address, path, request, 10.0)
-                except (RefusedError, OSError):  # "unhealthy cluster" until all links have stood for 5 s
+                except (RefusedError, OSError):  # "unhealthy cluster" until all peers have been connected for 5 s
                     return False
                 return True
 
@@ -174,14 +174,14 @@ class Cluster(ServerGroup[Server]):
             member.launch()
 
     def close(self) -> None:
-        """Ends what still runs and gives the ports back."""
+        """Stops the running members and releases their ports."""
         with contextlib.ExitStack() as stack:
             stack.callback(super().close)
             if self.links is not None:
                 stack.callback(self.links.close)
             for member in self.members:
                 stack.callback(member.close)
-                if self.kind is Kind.REFERENCE and member.running:  # the last ones of a majority take 7 s to stop
+                if self.kind is Kind.REFERENCE and member.running:  # the last members of a quorum take 7 s to stop
                     stack.callback(member.kill)
             if self.links is not None:
                 self.links.heal()
@@ -196,9 +196,9 @@ def running_cluster(
     relayed: bool = False,
     directory: Path | None = None,
 ) -> Iterator[Cluster]:
-    """A cluster whose members all serve, on empty temporary data unless a directory is given; ended on exit.
+    """Yields a ready cluster, in a temporary directory unless one is given, and stops it on exit.
 
-    `relayed`: the members speak through `Cluster.links`, which can be blocked.
+    With `relayed`, peer traffic goes through `Cluster.links`, which can block it.
     """
     with contextlib.ExitStack() as stack:
         if directory is None:

@@ -1,8 +1,8 @@
-"""The links between a cluster's members as relays on loopback, so that they can be cut without privileges.
+"""Loopback relays for peer traffic, which let tests partition a cluster without privileges.
 
-Every member advertises the port of a relay, which passes bytes on to the member's real peer listener. All members dial
-the same port, so the relay finds out from the kernel's tables which of them has dialled. A blocked direction loses
-nothing: its bytes stand still, as under lost packets that TCP sends again, and new connections wait.
+Each member advertises the port of a relay that forwards to its real peer listener. All members dial the same port, so
+the relay identifies the dialer from the kernel's socket tables. A blocked direction loses no data: bytes stall, as they
+do while TCP retransmits lost packets, and new connections wait.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ def holds_socket(pids: Iterable[int], inode: int) -> bool:
     """True when one of these processes has that socket open."""
     name = f"socket:[{inode}]"
     for pid in pids:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has just ended
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has just exited
             for entry in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(FileNotFoundError):
                     if str(entry.readlink()) == name:
@@ -42,13 +42,13 @@ def holds_socket(pids: Iterable[int], inode: int) -> bool:
 
 
 class _End(asyncio.Protocol):
-    """One end of a relayed connection: what comes in here goes out at the other end."""
+    """One end of a relayed connection; it forwards its input to the other end."""
 
     def __init__(self, alive: "set[_End]", made: "Callable[[_End], None] | None" = None) -> None:
         self.transport: asyncio.Transport | None = None
         self.other: _End | None = None
         self.blocked = False
-        self.full = False  # more waits to go out here than the transport wants to hold
+        self.full = False  # the write buffer is above its high-water mark
         self.lost = asyncio.Event()
         self._alive = alive
         self._made = made
@@ -58,7 +58,7 @@ class _End(asyncio.Protocol):
         self.transport = transport
         self._alive.add(self)
         if self._made is not None:
-            # Not at once: before 3.11.4 asyncio begins to read all the same behind this call.
+            # Deferred: before 3.11.4, asyncio starts reading after this callback even if paused.
             asyncio.get_running_loop().call_soon(transport.pause_reading)
             self._made(self)
 
@@ -83,7 +83,7 @@ class _End(asyncio.Protocol):
             self.other.update()
 
     def update(self) -> None:
-        """Reads exactly while the direction is open and the other end takes more."""
+        """Reads only while the direction is unblocked and the other end is writable."""
         assert self.transport is not None and self.other is not None
         if self.transport.is_closing():
             return
@@ -94,16 +94,16 @@ class _End(asyncio.Protocol):
 
 
 class PeerLinks:
-    """All relays of one cluster, on a loop in a thread of their own. A call returns when what it asks is in force."""
+    """All relays of one cluster, on an event loop in its own thread. Methods return once the change is in effect."""
 
     def __init__(self, root_of: Callable[[str], int | None]) -> None:
-        """`root_of` gives the root process of a member that runs."""
+        """`root_of` returns the root pid of a running member."""
         self._root_of = root_of
         self._loop = asyncio.new_event_loop()
         self._servers: dict[str, asyncio.Server] = {}
-        self._pids: dict[str, list[int]] = {}  # of each member, when they were listed last
+        self._pids: dict[str, list[int]] = {}  # cached per member
         self._alive: set[_End] = set()
-        self._open: dict[Link, set[_End]] = {}  # by (who dialled, whom): the dialling ends
+        self._open: dict[Link, set[_End]] = {}  # the dialling ends, by (source, target)
         self._blocked: set[Link] = set()
         self._changed = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -123,7 +123,7 @@ class PeerLinks:
         self._run(serve())
 
     def block(self, *links: Link) -> None:
-        """Nothing passes in these directions until `heal`."""
+        """Blocks these directions until `heal`."""
         self._run(self._set(self._blocked | set(links)))
 
     def isolate(self, name: str) -> None:
@@ -132,11 +132,11 @@ class PeerLinks:
         self.block(*((name, other) for other in others), *((other, name) for other in others))
 
     def heal(self) -> None:
-        """Opens all directions; what stood still passes now."""
+        """Unblocks all directions, which delivers the stalled data."""
         self._run(self._set(set()))
 
     def drop_connections(self) -> None:
-        """Closes every connection there is, whether its link is blocked or not; new ones can be made at once."""
+        """Closes all connections, blocked or not. Members can reconnect immediately."""
 
         async def drop() -> None:
             for ends in self._open.values():
@@ -148,18 +148,18 @@ class PeerLinks:
 
     @property
     def connections(self) -> dict[Link, int]:
-        """How many connections are open, by (who dialled, whom)."""
+        """The number of open connections, by (source, target)."""
         return {link: len(ends) for link, ends in self._open.items() if ends}
 
     def close(self) -> None:
         async def end() -> None:
             self._closing = True
-            await asyncio.sleep(0)  # a connection just accepted cannot join a server that is closed, and would be left
+            await asyncio.sleep(0)  # a newly accepted connection cannot attach to a closed server, and would leak
             for server in self._servers.values():
                 server.close()
             for task in self._tasks:
                 task.cancel()
-            # the loop's own tasks too: what it has accepted and not yet handed over is still a socket to close
+            # Includes the loop's own tasks, which may hold accepted sockets that must be closed.
             await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
             for one in self._alive:
                 assert one.transport is not None
@@ -201,7 +201,7 @@ class PeerLinks:
         inode = socket_inode(end.transport.get_extra_info("peername")[1], port)
         if inode is None:
             return None
-        # To list all processes may take longer than a member waits for a connection, where many run on a busy machine.
+        # Try the cache first: on a busy machine, listing all processes can exceed a member's dial timeout.
         for listed_anew in (False, True):
             for name in self._servers:
                 if listed_anew:
@@ -212,10 +212,10 @@ class PeerLinks:
         return None
 
     async def _relay(self, end: _End, target: str, port: int, target_port: int) -> None:
-        """The life of one connection."""
+        """Relays one connection until it closes."""
         assert end.transport is not None
         source = None if self._closing or end.lost.is_set() else self._who_dialled(end, port)
-        if source is None:  # it is gone already, or no member
+        if source is None:  # the dialer has disconnected, or is not a member
             end.transport.abort()
             return
         ends = self._open.setdefault((source, target), set())

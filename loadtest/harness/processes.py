@@ -1,4 +1,4 @@
-"""What a tree of processes costs, read from /proc: the pids, their CPU time and their memory."""
+"""Reads the pids, CPU time and memory of a process tree from /proc."""
 
 import contextlib
 import os
@@ -17,7 +17,7 @@ def _stat(pid: int) -> list[str] | None:
 
 
 def alive(pid: int) -> bool:
-    """True while `pid` runs; a zombie that nobody has waited for does not."""
+    """Whether `pid` is running; False for a zombie."""
     fields = _stat(pid)
     return fields is not None and fields[0] not in "ZX"
 
@@ -28,7 +28,7 @@ def children(root: int) -> list[int]:
 
 
 def tree(root: int) -> list[int]:
-    """`root`, when it lives, and all its living descendants."""
+    """`root`, if it is running, and all its running descendants."""
     below: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         name = entry.name
@@ -44,27 +44,25 @@ def tree(root: int) -> list[int]:
 
 
 def send(pid: int, number: signal.Signals) -> None:
-    """A signal to a process that may just have ended."""
+    """Signals a process that may have just exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, number)
 
 
 def cpu_s(root: int) -> float:
-    """User and system time in seconds that the tree under `root` has used so far, threads that have ended included.
+    """User and system time of the process tree in seconds, including exited threads.
 
-    Children that have ended and were waited for are left out: the difference of two calls is right only while the
-    tree keeps its processes.
+    Reaped children are excluded, so the difference of two calls is valid only if no process exited in between.
     """
     total = 0.0
     for pid in tree(root):
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # it has just exited
             total += _cpu_ns(pid) / 1e9
     return total
 
 
 def _cpu_ns(pid: int) -> int:
-    # The clock of another process (clock_getcpuclockid(3), whose arithmetic this is): nanoseconds, where
-    # /proc/PID/stat has ticks of 10 ms.
+    # Another process's CPU clock, computed as in clock_getcpuclockid(3). /proc/PID/stat only has ticks of 10 ms.
     return time.clock_gettime_ns((~pid << 3) | 2)
 
 

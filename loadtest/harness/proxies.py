@@ -1,4 +1,4 @@
-"""Starts and stops gRPC proxies and gateways on loopback, kvorum's and the reference's, as `launcher` does members."""
+"""Starts and stops kvorum's and etcd's gRPC proxies and gateways on loopback, as `launcher` does for members."""
 
 import contextlib
 import sys
@@ -10,7 +10,7 @@ from loadtest.harness.launcher import Kind, Server, reference_tool
 
 
 class _InFront(Server):
-    """What stands in front of `endpoints`: kvorum's `module`, the reference's `command_name`."""
+    """A proxy or gateway in front of `endpoints`: kvorum's `module`, or etcd's `command_name`."""
 
     module: str
     command_name: str
@@ -35,7 +35,7 @@ class _InFront(Server):
         return [*program, "start", *(f"--{name}={value}" for name, value in flags.items())]
 
     def own_flags(self) -> dict[str, str]:
-        """What it needs beside the endpoints and its address."""
+        """The required flags other than the endpoints and the listen address."""
         return {}
 
 
@@ -47,7 +47,7 @@ class Proxy(_InFront):
     ready_message = "started gRPC proxy"
 
     def own_flags(self) -> dict[str, str]:
-        """Its address as others are told it, and where generated certificates go."""
+        """The advertised address, and the directory for generated certificates."""
         return {"advertise-client-url": self.address, "data-dir": str(self.data_dir)}
 
 
@@ -71,12 +71,12 @@ def _running(
 def running_proxy(
     kind: Kind, endpoints: Sequence[str], flags: Mapping[str, str] | None = None
 ) -> contextlib.AbstractContextManager[Server]:
-    """A gRPC proxy that is ready, ended on exit."""
+    """Yields a ready gRPC proxy and stops it on exit."""
     return _running(Proxy, kind, endpoints, flags)
 
 
 def running_gateway(
     kind: Kind, endpoints: Sequence[str], flags: Mapping[str, str] | None = None
 ) -> contextlib.AbstractContextManager[Server]:
-    """A gateway that is ready, ended on exit."""
+    """Yields a ready gateway and stops it on exit."""
     return _running(Gateway, kind, endpoints, flags)

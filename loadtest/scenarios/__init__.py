@@ -1,1 +1,1 @@
-"""What locust runs: one scenario a file. `make loadtest SCENARIO=NAME`, or `locust -f loadtest/scenarios/NAME.py`."""
+"""Locust scenarios, one per file: `make loadtest SCENARIO=NAME`, or `locust -f loadtest/scenarios/NAME.py`."""

@@ -1,9 +1,9 @@
-"""What a Kubernetes control plane asks of its store: lists in pages, watches, guarded transactions, renewals of leases.
+"""The workload of a Kubernetes control plane: paginated lists, watches, guarded transactions and lease renewals.
 
-Informers list pods and node leases at one revision and watch on from there, with previous values and progress. Nodes
-renew their lease object, update, create and delete pods of their own, and write events that end with an etcd lease;
-all nodes contend for one object. A create is guarded by the create revision, an update and a delete by the mod
-revision. A guard on an object that nobody else writes must hold.
+Informers list pods and node leases at one revision and watch from there, with previous values and progress
+notifications. Nodes renew their lease object, update, create and delete their own pods, and write events that expire
+with an etcd lease; all nodes contend for one object. Creates are guarded by the create revision, updates and deletes by
+the mod revision. A guard on an object with a single writer must succeed.
 """
 
 import random
@@ -44,10 +44,12 @@ class ControlPlane(Run):
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
         parser.add_argument("--informers", type=int, default=3, help="users that list and watch; the others are nodes")
-        parser.add_argument("--pods", type=int, default=10, help="of each node, about")
-        parser.add_argument("--object-size", type=int, default=1024, help="bytes")
-        parser.add_argument("--page", type=int, default=500, help="objects in a page of a list")
-        parser.add_argument("--progress-interval", type=float, default=0.1, help="seconds between requests; 0: none")
+        parser.add_argument("--pods", type=int, default=10, help="approximate number of pods per node")
+        parser.add_argument("--object-size", type=int, default=1024, help="object size in bytes")
+        parser.add_argument("--page", type=int, default=500, help="objects per list page")
+        parser.add_argument(
+            "--progress-interval", type=float, default=0.1, help="seconds between watch progress requests; 0: disabled"
+        )
 
     @staticmethod
     def fixed_users(options: Namespace) -> Mapping[type[User], int]:
@@ -69,7 +71,7 @@ class ControlPlane(Run):
 
 
 class Informer(EtcdUser):
-    """Lists all objects of each kind, watches them, and asks how far its watches are."""
+    """A user that lists and watches all objects of each kind, and requests watch progress."""
 
     load: ControlPlane
 
@@ -115,7 +117,7 @@ class Node(EtcdUser):
         self._lease_key = self.load.key(b"leases/" + self._name)
         self._endpoints_key = self.load.key(b"endpoints/shared")
         self._pods = 0
-        self._mod_revisions: dict[bytes, int] = {}  # of the objects that only this node writes; not while unknown
+        self._mod_revisions: dict[bytes, int] = {}  # of the objects that only this node writes, where known
         self._event_lease = (0, 0.0)
 
     @task(3)
@@ -157,7 +159,7 @@ class Node(EtcdUser):
 
     @task(2)
     def update_endpoints(self) -> None:
-        """Reads what all nodes write and writes it, again when another one was quicker."""
+        """Reads and updates the shared object, retrying on conflict."""
         kvs = self.client.range(RangeRequest(key=self._endpoints_key, limit=1), "Range (get)").kvs
         for _ in range(_MOST_CONFLICTS):
             guard = self._guard(kvs[0].mod_revision if kvs else 0)
@@ -183,7 +185,7 @@ class Node(EtcdUser):
         return random.choice(pods) if pods else None
 
     def _write(self, what: str, key: bytes) -> None:
-        """Creates or updates an object that nobody else writes."""
+        """Creates or updates an object that has no other writer."""
         name = f"Txn ({what})"
         revision = self._mod_revisions.pop(key, 0)
         reply = self._guarded(name, self._guard(revision), key, self._put(key))
@@ -207,7 +209,7 @@ class Node(EtcdUser):
         return Compare(target=Compare.CREATE, create_revision=0)
 
     def _guarded(self, name: str, guard: Compare, key: bytes, operation: RequestOp) -> TxnResponse:
-        """Does it if the guard holds, else reads the key."""
+        """Executes the operation if the guard holds, and otherwise reads the key."""
         guard.key = key
         guard.result = Compare.EQUAL
         read = RequestOp(request_range=RangeRequest(key=key))

@@ -1,7 +1,7 @@
-"""Leases that are kept alive: every ask is answered, no lease that is kept alive ends, and one that is revoked does.
+"""Lease scenario: every keep-alive gets a response, renewed leases never expire, and revoked ones disappear.
 
-A user keeps its leases alive over one stream, each every --interval seconds, spread over that time, and watches the
-keys that hang on them. Now and then it revokes one and grants another.
+A user renews each of its leases every --interval seconds, staggered on one stream, and watches the attached keys. It
+occasionally revokes a lease and grants another.
 """
 
 import random
@@ -25,14 +25,14 @@ from loadtest.users.user import EtcdUser
 class KeepAlives(Run):
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
-        parser.add_argument("--leases", type=int, default=10, help="of each user")
-        parser.add_argument("--ttl", type=int, default=60, help="seconds; what the server raises it to holds")
-        parser.add_argument("--interval", type=float, default=0.0, help="seconds between asks; 0: a third of the TTL")
-        parser.add_argument("--turnover", type=float, default=0.1, help="part of the asks that replace the lease")
+        parser.add_argument("--leases", type=int, default=10, help="leases per user")
+        parser.add_argument("--ttl", type=int, default=60, help="lease TTL in seconds; the server may raise it")
+        parser.add_argument("--interval", type=float, default=0.0, help="seconds between keep-alives; 0: TTL / 3")
+        parser.add_argument("--turnover", type=float, default=0.1, help="fraction of renewals that replace the lease")
 
 
 class Holder(EtcdUser):
-    """Holds leases, with a key on each, and keeps them alive."""
+    """A user that keeps leases alive, each with one attached key."""
 
     load: KeepAlives
 
@@ -41,7 +41,7 @@ class Holder(EtcdUser):
         self._prefix = self.load.prefix + b"%x/" % id(self)
         self._acked = AckedWrites()
         self._check = LeaseCheck(self._prefix.decode())
-        self._leases: deque[int] = deque()  # the one to be asked for next first
+        self._leases: deque[int] = deque()  # in renewal order
         self._revoking: dict[bytes, float] = {}
         self._streams: tuple[KeepAliveStream, WatchStream] | None = None
         self._asked = 0.0
@@ -54,7 +54,7 @@ class Holder(EtcdUser):
 
     @task
     def ask(self) -> None:
-        """Asks for the next lease; at times replaces it instead."""
+        """Renews the next lease, or occasionally replaces it."""
         self._asked = time.monotonic()
         while len(self._leases) < self.load.options.leases:
             self._grant()
@@ -86,7 +86,7 @@ class Holder(EtcdUser):
         return KeepAliveStream(self.load, channel, self._check, ttl_s), watches
 
     def _revoke(self, lease_id: int) -> None:
-        """Ends a lease; its key goes with it."""
+        """Revokes a lease, which deletes its key."""
         key = self._prefix + b"%x" % lease_id
         self._check.revoking(lease_id, key)
         self._revoking[key] = time.perf_counter()

@@ -1,8 +1,8 @@
-"""Users that contend for locks, by the recipe that clients follow: a key under a lease, created by a transaction.
+"""Lock contention scenario, using the standard client recipe: a transaction creates a key with a lease.
 
-The lock belongs to the key with the smallest create revision; each of the others waits for the deletion of the key
-right before its own. A lock must have one holder at a time and be given in the order of the create revisions, and each
-deletion that somebody waits for must arrive. A holder writes under the guard of its key's create revision.
+The key with the lowest create revision holds the lock; each waiter watches for the deletion of its predecessor. A lock
+must have one holder at a time and be granted in create revision order, and every awaited delete event must arrive. A
+holder guards its writes with its key's create revision.
 """
 
 import random
@@ -31,7 +31,7 @@ _RENEW_S = _TTL_S / 3
 class Locks(Run):
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
-        parser.add_argument("--locks", type=int, default=1, help="that the users contend for")
+        parser.add_argument("--locks", type=int, default=1, help="number of contended locks")
         parser.add_argument("--hold", type=float, default=0.005, help="seconds that a holder keeps its lock")
 
     def __init__(self, environment: Environment) -> None:
@@ -44,7 +44,7 @@ class Locks(Run):
 
 
 class Contender(EtcdUser):
-    """Takes a lock at random, holds it and gives it back."""
+    """A user that acquires a random lock, holds it and releases it."""
 
     load: Locks
 
@@ -52,7 +52,7 @@ class Contender(EtcdUser):
         super().__init__(environment)
         self._lease_id = 0
         self._renewed = 0.0
-        self._key: bytes | None = None  # that waits or holds, or may
+        self._key: bytes | None = None  # this user's lock key, while it may exist
 
     @task
     def lock(self) -> None:
@@ -90,7 +90,7 @@ class Contender(EtcdUser):
             self._keep_alives.ask(self._lease_id)
 
     def _queue(self, key: bytes) -> int:
-        """Creates the waiting key; its create revision."""
+        """Creates the waiter's key and returns its create revision."""
         created = self.client.txn(
             TxnRequest(
                 compare=[Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)],
@@ -101,7 +101,7 @@ class Contender(EtcdUser):
             self.load.acked.setdefault(key, AckedWrites()),
         )
         if not created.succeeded:
-            self.load.report("Txn (create)", [Fault(FaultKind.WRONG, f"{key!r} is there, though it was deleted")])
+            self.load.report("Txn (create)", [Fault(FaultKind.WRONG, f"{key!r} exists after it was deleted")])
             return created.responses[0].response_range.kvs[0].create_revision
         return created.header.revision
 
@@ -145,11 +145,13 @@ class Contender(EtcdUser):
         self._watches.cancel(watch)
 
     def _write(self, lock: bytes, key: bytes, create_revision: int) -> None:
-        """Writes what the lock guards, if it is still held."""
+        """Writes the protected key, if the lock is still held."""
         guard = Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=create_revision)
         put = RequestOp(request_put=PutRequest(key=b"%s-guarded" % lock, value=self._value()))
         if not self.client.txn(TxnRequest(compare=[guard], success=[put]), "Txn (guarded write)").succeeded:
-            self.load.report("Txn (guarded write)", [Fault(FaultKind.ENDED, f"{key!r} is gone while it has the lock")])
+            self.load.report(
+                "Txn (guarded write)", [Fault(FaultKind.ENDED, f"{key!r} disappeared while holding the lock")]
+            )
 
     def _leave(self, key: bytes) -> None:
         self.load.leaving[key] = time.perf_counter()

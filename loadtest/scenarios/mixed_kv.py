@@ -1,6 +1,6 @@
-"""Reads and writes of single keys: every user one after the other, or at --user-rate.
+"""Single-key reads and writes, which each user sends back to back or at --user-rate.
 
-A linearizable reply must be at least as new as everything answered before the call began, and of the key asked for.
+A linearizable response must be for the requested key, and no older than any response received before the call began.
 """
 
 import random
@@ -21,13 +21,11 @@ _PUTS_A_TXN = 100
 class MixedKv(Run):
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
-        parser.add_argument("--read-ratio", type=float, default=0.9, help="part of the calls that read")
-        parser.add_argument(
-            "--serializable-ratio", type=float, default=0.0, help="part of the reads that need not be linearizable"
-        )
-        parser.add_argument("--keys", type=int, default=1000, help="how many")
-        parser.add_argument("--key-size", type=int, default=64, help="bytes, with what all keys begin with")
-        parser.add_argument("--value-size", type=int, default=256, help="bytes")
+        parser.add_argument("--read-ratio", type=float, default=0.9, help="fraction of calls that are reads")
+        parser.add_argument("--serializable-ratio", type=float, default=0.0, help="fraction of serializable reads")
+        parser.add_argument("--keys", type=int, default=1000, help="number of keys")
+        parser.add_argument("--key-size", type=int, default=64, help="key size in bytes, including the prefix")
+        parser.add_argument("--value-size", type=int, default=256, help="value size in bytes")
 
     def prepare(self) -> None:
         """Writes every key once."""
@@ -45,7 +43,7 @@ class MixedKv(Run):
 
 
 class Caller(EtcdUser):
-    """Reads or writes a key at random."""
+    """A user that reads or writes a random key."""
 
     load: MixedKv
 

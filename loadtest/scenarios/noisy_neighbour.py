@@ -1,10 +1,10 @@
-"""Many tenants, one of them noisy: what the others see alone, and what they see beside the noise.
+"""Multi-tenant scenario: compares the latency of quiet tenants with and without a noisy tenant.
 
-In the first half of the run (or for --quiet-for seconds) the quiet tenants are alone; then the noisy one begins, and
-their calls and events are reported under other names. With --tenancy=authority a tenant is known by the server name
-that its connections ask for, tenant-0.loadtest and so on, noisy.loadtest, which a proxy's namespaces file maps to a
-namespace; all tenants use the same keys. With --tenancy=prefix, for clusters without a proxy, their keys begin
-differently. No tenant may see what another has written. Calls of the noisy tenant may be refused for its limits.
+Only the quiet tenants run during the first half (or for --quiet-for seconds). Once the noisy tenant starts, their calls
+and events are reported under different names. With --tenancy=authority, all tenants use the same keys, and the proxy's
+namespaces file maps each server name (tenant-0.loadtest, …, noisy.loadtest) to a namespace. With --tenancy=prefix, for
+clusters without a proxy, each tenant has its own key prefix. No tenant may see another's data. The noisy tenant's calls
+may be rejected by its limits.
 """
 
 import itertools
@@ -37,14 +37,14 @@ class Tenants(Run):
 
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
-        parser.add_argument("--tenants", type=int, default=4, help="that are quiet; users are spread over them")
+        parser.add_argument("--tenants", type=int, default=4, help="quiet tenants, over which users are spread")
         parser.add_argument(
-            "--tenancy", choices=["prefix", "authority"], default="prefix", help="how they are told apart"
+            "--tenancy", choices=["prefix", "authority"], default="prefix", help="how tenants are identified"
         )
-        parser.add_argument("--noisy-users", type=int, default=2, help="of the noisy tenant, of the number of users")
-        parser.add_argument("--noise-rate", type=float, default=200.0, help="calls a second of each; 0: no pause")
+        parser.add_argument("--noisy-users", type=int, default=2, help="how many of the users are noisy")
+        parser.add_argument("--noise-rate", type=float, default=200.0, help="calls/s per noisy user; 0: unlimited")
         parser.add_argument("--quiet-for", type=float, default=0.0, help="seconds without noise; 0: half of the run")
-        parser.add_argument("--value-size", type=int, default=256, help="bytes; 16 times as many of the noisy one")
+        parser.add_argument("--value-size", type=int, default=256, help="value size in bytes; 16x for the noisy tenant")
 
     @staticmethod
     def fixed_users(options: Namespace) -> Mapping[type[User], int]:
@@ -54,7 +54,7 @@ class Tenants(Run):
         super().__init__(environment)
         self.turns = itertools.count()
         self.acked = {name: AckedWrites() for name in [*map(self.tenant, range(self.options.tenants)), _NOISY]}
-        run_s = self.options.run_time if isinstance(self.options.run_time, int) else 0  # the web page leaves it open
+        run_s = self.options.run_time if isinstance(self.options.run_time, int) else 0  # unset in the web UI
         self._noise_from = time.monotonic() + (self.options.quiet_for or run_s / 2 or _DEFAULT_QUIET_S)
 
     @staticmethod
@@ -65,7 +65,7 @@ class Tenants(Run):
         return f"{tenant}.loadtest" if self.options.tenancy == "authority" else ""
 
     def range_of(self, tenant: str) -> bytes:
-        """What all keys of a tenant begin with."""
+        """A tenant's key prefix."""
         return self.prefix if self.options.tenancy == "authority" else self.prefix + tenant.encode() + b"/"
 
     def put(self, tenant: str, size_bytes: int) -> PutRequest:
@@ -74,14 +74,14 @@ class Tenants(Run):
         return PutRequest(key=key, value=value.ljust(size_bytes, b"."))
 
     def check_owner(self, name: str, tenant: str, kv: KeyValue) -> None:
-        """What a tenant gets is its own."""
+        """Checks that a tenant receives only its own data."""
         owner = kv.value[len(stamped_value(0, 0)) :].partition(b" ")[0]
         if owner != tenant.encode():
             self.report(name, [Fault(FaultKind.FOREIGN, f"{tenant} got {kv.key!r} of {owner!r}")])
 
     @property
     def noisy(self) -> bool:
-        """The noise has begun."""
+        """Whether the noisy tenant has started."""
         return time.monotonic() >= self._noise_from
 
     def named(self, what: str) -> str:
@@ -122,7 +122,7 @@ class Quiet(EtcdUser):
             self.load.check_owner(name, self._tenant, kv)
 
     def _watch(self) -> None:
-        """Watches, once."""
+        """Starts the watch on the first call."""
         if self._watching:
             return
         load = self.load

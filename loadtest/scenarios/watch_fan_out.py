@@ -1,6 +1,6 @@
-"""Watchers and writers: every watcher of the range gets every write of every writer, once and in order.
+"""Watch fan-out scenario: every watcher of the range must receive every write, once and in order.
 
-An event's time is from the moment before its write is sent to its arrival. --writers users write, the others watch.
+Event latency is measured from just before the write is sent. --writers users write; the others watch.
 """
 
 import random
@@ -27,9 +27,9 @@ class FanOut(Run):
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
         parser.add_argument("--writers", type=int, default=1, help="users that write; the others watch")
-        parser.add_argument("--watches", type=int, default=1, help="of each watching user, on one stream")
-        parser.add_argument("--keys", type=int, default=10, help="in the watched range")
-        parser.add_argument("--value-size", type=int, default=256, help="bytes")
+        parser.add_argument("--watches", type=int, default=1, help="watches per watching user, on one stream")
+        parser.add_argument("--keys", type=int, default=10, help="keys in the watched range")
+        parser.add_argument("--value-size", type=int, default=256, help="value size in bytes")
 
     @staticmethod
     def fixed_users(options: Namespace) -> Mapping[type[User], int]:
@@ -40,7 +40,7 @@ class FanOut(Run):
         self.acked = AckedWrites()
 
     def prepare(self) -> None:
-        """Writes every key once, so that watchers start with keys that live."""
+        """Writes every key once, so that watchers start with existing keys."""
         client = Client(self, self.channel())
         for number in range(self.options.keys):
             client.put(self.put(number), "Put (prepare)", self.acked)
@@ -51,7 +51,7 @@ class FanOut(Run):
 
 
 class Writer(EtcdUser):
-    """Writes a key at random."""
+    """A user that writes a random key."""
 
     load: FanOut
 
@@ -62,7 +62,7 @@ class Writer(EtcdUser):
 
 
 class Watcher(EtcdUser):
-    """Lists the range, then watches on from there."""
+    """A user that lists the range and then watches from that revision."""
 
     load: FanOut
 

@@ -1,8 +1,8 @@
-"""Space under a steady load, kvorum beside etcd 3.5.1: python -m loadtest.standalone.disk_usage (see --help).
+"""Disk usage under steady load, kvorum against etcd 3.5.1: python -m loadtest.standalone.disk_usage (see --help).
 
-Each server is filled with live data, then each round overwrites some of it and compacts the history, as clusters do for
-years. A line per round and server says what Status reports, what the data directory holds, and whether NOSPACE was
-raised: it never should be while the live data is well below the quota.
+Each server is filled with live data. Each round overwrites part of it and compacts, as long-running clusters do. One
+line per round and server shows the sizes from Status, the size of the data directory, and whether NOSPACE was raised,
+which should never happen while the live data is well below the quota.
 """
 
 import argparse
@@ -33,7 +33,7 @@ TIMEOUT_S = 120.0
 
 
 class Sizes(NamedTuple):
-    """What a server and its disk say, in bytes."""
+    """A server's reported and on-disk sizes, in bytes."""
 
     total: int
     in_use: int
@@ -46,7 +46,7 @@ class Sizes(NamedTuple):
 
 
 class Load:
-    """Writes, compactions and questions over one connection."""
+    """A client that sends writes, compactions and status queries over one connection."""
 
     def __init__(self, server: Server, value_bytes: int) -> None:
         self._server = server
@@ -67,7 +67,7 @@ class Load:
         self._channel.close()
 
     def write(self, numbers: Iterable[int]) -> int:
-        """Puts values that cannot be compressed; the number of the keys that were refused."""
+        """Puts incompressible values, and returns the number of rejected keys."""
         refused = 0
         in_flight: deque[Any] = deque()
 
@@ -90,9 +90,9 @@ class Load:
         return refused
 
     def compact(self) -> None:
-        """All history before the current revision, and waits until it is gone."""
+        """Compacts to the current revision and waits for completion."""
         revision = self._status(StatusRequest(), timeout=TIMEOUT_S).header.revision
-        if revision > self._compacted:  # not where every write was refused
+        if revision > self._compacted:  # false if every write was rejected
             self._compact(CompactionRequest(revision=revision, physical=True), timeout=TIMEOUT_S)
             self._compacted = revision
 
@@ -107,7 +107,7 @@ class Load:
 
 
 def disk_bytes(directory: Path) -> int:
-    """What the files under a directory take; those that vanish meanwhile count nothing."""
+    """The disk usage of a directory, ignoring files that are deleted during the scan."""
     total = 0
     for folder, _, names in os.walk(directory):
         for name in names:
@@ -117,7 +117,7 @@ def disk_bytes(directory: Path) -> int:
 
 
 def rounds(load: Load, keys: int, changed: int, count: int) -> Iterator[tuple[str, int, Sizes]]:
-    """What stands after each step: its name, the writes refused in it, the sizes."""
+    """Yields each step's name, its number of rejected writes, and the resulting sizes."""
     yield "empty", 0, load.sizes()
     yield "filled", load.write(range(keys)), load.sizes()
     at = 0

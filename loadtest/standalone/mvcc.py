@@ -19,7 +19,7 @@ _VALUE = os.urandom(256)
 
 
 class NoLeases:
-    """No lease exists."""
+    """An empty lease table."""
 
     def exists(self, lease_id: int) -> bool:
         return False
@@ -58,7 +58,7 @@ def put_all(store: Store, requests: list[bytes]) -> None:
 
 
 def put_only(store: Store, requests: list[bytes]) -> float:
-    """Seconds spent in `put` alone, without the commits."""
+    """Seconds spent in `put`, excluding commits."""
     spent = 0.0
     put = store.put
     for start in range(0, len(requests), _BATCH):

@@ -25,7 +25,7 @@ MAX_PAUSE_S = 1.0
 
 
 class Outcome(NamedTuple):
-    """What the clients of one route saw."""
+    """The results of the clients on one route."""
 
     puts: int
     slowest_put_s: float

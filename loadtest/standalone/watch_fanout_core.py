@@ -1,9 +1,9 @@
-"""What an event costs on its way from the store to the bytes of every watcher's reply: the pure cores, no sockets.
+"""Measures the CPU cost of watch fan-out, from the store to each watcher's encoded response, without sockets.
 
     python -m loadtest.standalone.watch_fanout_core [--puts N]
 
-Prints microseconds of CPU per delivery for each step: apply encodes the event, watch finds who wants it, the front
-frames it. The wire (HTTP/2 frames, sockets) comes on top.
+Prints microseconds of CPU per delivery for each stage: the apply process encodes the event, the watch process matches
+it to watchers, and the front frames it. HTTP/2 framing and socket I/O are not included.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ VALUE_BYTES = 256
 
 
 class Sink:
-    """A stream that takes everything and keeps the sizes."""
+    """A stream that is always writable and records only sizes."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -68,11 +68,11 @@ class NoTimer:
 def no_history(
     _from: int, /, *, max_rows: int, max_bytes: int, ranges: KeyRanges | None, want_prev: bool
 ) -> HistorySteps:
-    raise AssertionError("nobody is behind")
+    raise AssertionError("no watcher should fall behind")
 
 
 class Pipeline:
-    """Feed, registry and front, with a clock for each."""
+    """The event feed, watch registry and front, each timed separately."""
 
     def __init__(self) -> None:
         self.feed = EventFeed(no_history)
@@ -88,7 +88,7 @@ class Pipeline:
             incarnation=1,
             send=lambda *_: None,
             call_soon=lambda _: None,
-            call_later=cast(Any, None),  # nothing is asked here
+            call_later=cast(Any, None),  # unused in this benchmark
             now=time.monotonic,
             timeout_s=7,
         )

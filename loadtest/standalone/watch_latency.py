@@ -1,10 +1,10 @@
-"""How long watch events wait behind large reads on the same connection, at kvorum and at etcd 3.5.1 in turn.
+"""Measures watch latency behind large reads on the same connection, alternating between kvorum and etcd 3.5.1.
 
     python -m loadtest.standalone.watch_latency [--rate 100] [--reads 4] [--size 20] [--seconds 4] [--rounds 2]
 
-A client that takes `rate` MB/s keeps so many ranges of `size` MiB under way beside its watch, while another connection
-puts the watched key. Its receive buffer has a fixed size: the kernel's own choice differs from run to run, and all that
-lies there comes before an event.
+A watching client reads `rate` MB/s and keeps `reads` ranges of `size` MiB in flight, while another connection puts the
+watched key. The receive buffer has a fixed size, because kernel autotuning varies between runs and all buffered data
+delays an event.
 """
 
 import argparse
@@ -46,12 +46,12 @@ PUT_EVERY_S = 0.05
 
 
 def _literal(name: bytes, value: bytes) -> bytes:
-    """A field that enters no table (RFC 7541, section 6.2.2)."""
+    """A literal field without indexing (RFC 7541, section 6.2.2)."""
     return b"\0" + bytes((len(name),)) + name + bytes((len(value),)) + value
 
 
 class SlowClient:
-    """One connection with a watch and large reads; `waits_ms` has how old each event was when it was read."""
+    """One connection with a watch and large reads; `waits_ms` has the latency of each event."""
 
     def __init__(self, server: Server, rate_mb_s: float, reads: int) -> None:
         host, port = server.address.split(":")
@@ -73,13 +73,13 @@ class SlowClient:
             self._read()
 
     def run(self, seconds: float) -> float:
-        """Receives for so long; returns MB/s."""
+        """Receives for `seconds`; returns MB/s."""
         began = time.monotonic()
         before = self._received
         while (passed := time.monotonic() - began) < seconds:
             ahead_s = (self._received - before) / self._rate - passed
             if ahead_s > 0:
-                time.sleep(ahead_s)  # the client's own slowness is what is wanted
+                time.sleep(ahead_s)  # simulates a slow client
             self._receive()
         return (self._received - before) / (time.monotonic() - began) / 1e6
 
@@ -130,7 +130,7 @@ class SlowClient:
 
 
 def keep_putting(server: Server, ended: threading.Event) -> None:
-    """Puts the watched key again and again, from a connection of its own."""
+    """Puts the watched key repeatedly, on a separate connection."""
     with grpc.insecure_channel(server.address) as channel:
         put = channel.unary_unary(PUT)
         while not ended.wait(PUT_EVERY_S):
@@ -161,9 +161,9 @@ def measure(server: Server, arguments: argparse.Namespace) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rate", type=float, default=100, help="MB/s that the client takes")
-    parser.add_argument("--reads", type=int, default=4, help="large reads under way")
-    parser.add_argument("--size", type=int, default=20, help="MiB of each, in values of 1 MiB")
+    parser.add_argument("--rate", type=float, default=100, help="client read rate in MB/s")
+    parser.add_argument("--reads", type=int, default=4, help="large reads in flight")
+    parser.add_argument("--size", type=int, default=20, help="MiB per read, in values of 1 MiB")
     parser.add_argument("--seconds", type=float, default=4)
     parser.add_argument("--rounds", type=int, default=2)
     arguments = parser.parse_args()

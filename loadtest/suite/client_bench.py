@@ -1,13 +1,13 @@
-"""kvorum's client beside other Python clients of etcd, at one server: cases of `make bench`, and by itself
+"""Benchmarks kvorum's client against other Python etcd clients on one server. Part of `make bench`, or standalone:
 
     python -m loadtest.suite.client_bench
 
-Each library is a process of its own, they take turns, and each figure is the median of the rounds. The others live in
-an environment of their own, which the first run makes from the package index, or which KVORUM_OTHER_CLIENTS names by
-its interpreter. Without them ours runs alone.
+The libraries run alternately, each in its own process; each result is the median of the rounds. The first run installs
+the other libraries into a separate virtual environment, unless KVORUM_OTHER_CLIENTS names an interpreter that has them.
+If they are unavailable, only kvorum's client is measured.
 
-Where many calls are under way, or events come as fast as they can, the server limits a fast client, and takes its
-processor from it. So there are the same cases again (`client-alone-…`) at a server that has all answers ready.
+With many calls in flight or unthrottled events, the server limits a fast client and competes with it for CPU. The
+`client-alone-…` cases therefore repeat the workloads against a stub server.
 """
 
 import argparse
@@ -34,17 +34,17 @@ THEIRS = ("pyetcd", "aetcd")
 PACKAGES = ("etcd-sdk-python", "aetcd")
 NAMES = {"pyetcd": "python-etcd3", "aetcd": "aetcd"}
 CASES = {"put-64": 4000, "get-64": 8000, "put-1": 1000, "get-1": 2000, "events": 10000}
-"""Operations of a round. The number in a name is how many are under way at once."""
+"""Operations per round. The number in a name is the number of calls in flight."""
 
 
 class Comparison(NamedTuple):
-    """What a case of the benchmark lets ours do, and beside whom."""
+    """A case's workload for kvorum's client, and the libraries to compare it with."""
 
     case: str
     ours: str
     theirs: tuple[str, ...]
     alone: bool = False
-    """Whether the server has its answers ready."""
+    """Whether to use the stub server."""
 
 
 COMPARISONS = {
@@ -65,8 +65,7 @@ COMPARISONS = {
 
 
 class ClientBench:
-    """The cases of the clients, at one server, and at one that has its answers ready. The other libraries stand in the
-    reference's column."""
+    """The client cases, against a real server and a stub. Other libraries appear in the `reference` column."""
 
     def __init__(self, sizes: Sizes, address: str, ready: str, others: str | None) -> None:
         self._sizes = sizes
@@ -75,10 +74,10 @@ class ClientBench:
         self._others = others
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Each load writes what it reads."""
+        """No setup: each workload writes its own keys."""
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of ours, or of each of the others."""
+        """One round of kvorum's client, or of each other library."""
         comparison = COMPARISONS[case]
         count = max(64, int(CASES[comparison.case] * self._sizes.share))
         address, writes = (self._ready, False) if comparison.alone else (self._address, comparison.case == "events")
@@ -100,7 +99,7 @@ def of_clients(sizes: Sizes) -> Iterator[ClientBench]:
 
 
 def other_clients() -> str | None:
-    """The interpreter that has the other libraries; None, and a word why, when there is none."""
+    """The interpreter that has the other libraries. If there is none, prints the reason and returns None."""
     given = os.environ.get("KVORUM_OTHER_CLIENTS")
     home = Path(sys.prefix) / "other-clients"
     python = given or str(home / "bin" / "python")
@@ -110,9 +109,9 @@ def other_clients() -> str | None:
             subprocess.run([sys.executable, "-m", "venv", "--clear", str(home)], check=True)
             subprocess.run([python, "-m", "pip", "install", "--quiet", *PACKAGES], check=True)
         if not _has_them(python):
-            raise FileNotFoundError(f"{python} does not have them")
+            raise FileNotFoundError(f"{python} lacks the other client libraries")
     except (OSError, subprocess.CalledProcessError) as error:
-        print(f"no other clients, ours is measured alone: {error}", file=sys.stderr)
+        print(f"other clients unavailable, measuring only kvorum: {error}", file=sys.stderr)
         return None
     return python
 
@@ -126,7 +125,7 @@ def _has_them(python: str) -> bool:
 
 
 def load(python: str, library: str, case: str, address: str, count: int, writes: bool) -> tuple[float, float]:
-    """(operations a second, microseconds of CPU for each). `writes`: somebody must write what is to be told."""
+    """(operations per second, CPU microseconds per operation). `writes`: the case needs a writer to produce events."""
     command = [python, str(PROGRAM), library, case, address, str(count)]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment, text=True) as process:
@@ -134,7 +133,7 @@ def load(python: str, library: str, case: str, address: str, count: int, writes:
             write(address, process)
         out, _ = process.communicate()
     if process.returncode:
-        raise RuntimeError(f"{library} has failed at {case}")
+        raise RuntimeError(f"{library} failed in case {case}")
     rate, cpu_us = out.split()
     return float(rate), float(cpu_us)
 
@@ -153,18 +152,18 @@ def write(address: str, watcher: subprocess.Popen[str]) -> None:
 
 @contextlib.contextmanager
 def address_of(kind: Kind) -> Iterator[str]:
-    """Of a server while it runs."""
+    """Runs a server and yields its address."""
     with running(kind) as server:
         yield server.address
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m loadtest.suite.client_bench")
-    parser.add_argument("--others", metavar="PYTHON", help="an interpreter that has them")
+    parser.add_argument("--others", metavar="PYTHON", help="interpreter with the other client libraries installed")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--kind", type=Kind, default=Kind.KVORUM, help="the server: kvorum (default) or reference")
-    parser.add_argument("--alone", action="store_true", help="instead: a server that has its answers ready")
-    parser.add_argument("--case", action="append", choices=CASES, help="only this (may be given again)")
+    parser.add_argument("--alone", action="store_true", help="use a stub server with canned responses")
+    parser.add_argument("--case", action="append", choices=CASES, help="run only this case (repeatable)")
     given = parser.parse_args()
     libraries = [(sys.executable, name) for name in OURS]
     others = given.others or other_clients()

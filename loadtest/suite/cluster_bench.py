@@ -1,4 +1,4 @@
-"""The benchmark's cases over three members on this machine, of kvorum and of the reference."""
+"""Benchmark cases for local three-member clusters of kvorum and etcd."""
 
 import contextlib
 import itertools
@@ -13,7 +13,7 @@ from loadtest.harness.cluster import Cluster, RefusedError, ask, running_cluster
 from loadtest.harness.launcher import Kind, Server, wait_until
 from loadtest.suite.loads import LOADS, MIB, Load, Measured, Sizes, cpu_s, own_load
 
-WRITERS = 2  # at each member that is asked
+WRITERS = 2  # per targeted member
 WRITE_TIMEOUT_S = 0.25
 WRITES_AROUND = 20
 PUT = {"key": "aw==", "value": "dg=="}
@@ -27,7 +27,7 @@ class Written(NamedTuple):
 
 
 class Writers:
-    """Clients that write one after the other at each of some members: service is there while any gets an answer."""
+    """One sequential writer per given member. The cluster counts as available while any write succeeds."""
 
     def __init__(self, members: Sequence[Server]) -> None:
         self._written: list[Written] = []
@@ -51,14 +51,14 @@ class Writers:
             began_s = time.perf_counter()
             try:
                 ask(address, "/v3/kv/put", PUT, WRITE_TIMEOUT_S)
-            except (OSError, RefusedError):  # no leader, or no answer in time
+            except (OSError, RefusedError):  # no leader, or a timeout
                 self._stop.wait(0.002)
             else:
                 self._written.append(Written(began_s, time.perf_counter()))
 
     def longest_pause(self, event: Callable[[], object]) -> float:
-        """Makes something happen; the longest time in seconds without an acknowledged write from its beginning on,
-        until writes that began after its end are acknowledged."""
+        """Runs `event` and returns the longest gap between acknowledged writes, in seconds. The measurement lasts from
+        its start until writes that began after its end are acknowledged."""
         written = self._written
         wait_until(lambda: len(written) >= WRITES_AROUND, "writes before the event")
         began_s = time.perf_counter()
@@ -73,26 +73,26 @@ class Writers:
 
 
 def longest_gap(began_s: float, ends_s: Sequence[float]) -> float:
-    """The longest time between two neighbours of the moments after `began_s`, that moment included."""
+    """The longest gap between consecutive times, starting at `began_s`."""
     times_s = [began_s, *(moment for moment in ends_s if moment > began_s)]
     return max(later - earlier for earlier, later in itertools.pairwise(times_s))
 
 
 def kill_at_once(member: Server) -> None:
-    """SIGKILL to all processes of a member, without waiting for their end as `Server.kill` does."""
+    """Sends SIGKILL to all of a member's processes. Unlike `Server.kill`, it does not wait for them."""
     for pid in processes.tree(member.pid):
         processes.send(pid, signal.SIGKILL)
 
 
 class ClusterBench:
-    """The cases over one pair of clusters that serves all of them."""
+    """The cluster cases, which share one pair of clusters."""
 
     def __init__(self, sizes: Sizes, pair: dict[Kind, Cluster]) -> None:
         self._sizes = sizes
         self._pair = pair
 
     def prepare(self, _: Sequence[str]) -> None:
-        """What the cases read."""
+        """Writes the keys that the cases read."""
         for cluster in self._pair.values():
             own_load([cluster.wait_for_leader()], LOADS["put"]._replace(requests=200))
 
@@ -136,13 +136,13 @@ class ClusterBench:
             pause_s = writers.longest_pause(event)
         for member in cluster.running:
             if not processes.alive(member.pid):
-                member.kill()  # waits for all of it, and forgets it
+                member.kill()  # reaps the processes
         cluster.start()
         return {"pause of writes": pause_s}
 
     def _idle(self, cluster: Cluster) -> Measured:
         before, began = cpu_s(cluster.members), time.perf_counter()
-        time.sleep(self._sizes.idle_s)  # what is measured is the time in which nothing happens
+        time.sleep(self._sizes.idle_s)  # the idle period being measured
         cpu = (cpu_s(cluster.members) - before) / (time.perf_counter() - began)
         memory = sum(processes.pss_bytes(member.pid) for member in cluster.members)
         return {"memory (PSS)": memory / MIB, "CPU": cpu * 100}

@@ -1,5 +1,5 @@
-"""The benchmark's cases of the gateways, kvorum's and the reference's. Both stand in front of the same servers: a
-member of kvorum, and for bytes alone a sink."""
+"""Benchmark cases for kvorum's and etcd's TCP gateways. Both use the same upstreams: a kvorum member, and a sink for
+raw throughput."""
 
 import contextlib
 import subprocess
@@ -22,7 +22,7 @@ LOADS_THROUGH: Mapping[str, Load] = {
 
 
 class GatewayBench:
-    """The cases over one pair of gateways in front of a member, and one in front of a sink."""
+    """The gateway cases, with one pair of gateways in front of a member and another in front of a sink."""
 
     def __init__(self, sizes: Sizes, to_member: Mapping[Kind, Server], to_sink: Mapping[Kind, Server]) -> None:
         self._sizes = sizes
@@ -30,7 +30,7 @@ class GatewayBench:
         self._to_sink = to_sink
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """What the cases read."""
+        """Writes the keys that the cases read."""
         own_load([self._to_member[Kind.KVORUM]], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
@@ -45,7 +45,7 @@ class GatewayBench:
 
 
 def byte_stream(gateway: Server, size: int, connections: int) -> Measured:
-    """One way through a gateway in front of a sink."""
+    """Measures one-way throughput through a gateway to a sink."""
     arguments = ["--bytes", str(size), "--connections", str(connections)]
     measured, cpu = run_client([gateway], "loadtest.generators.byte_stream", *arguments)
     giga = measured["bytes"] / 1e9
@@ -54,7 +54,7 @@ def byte_stream(gateway: Server, size: int, connections: int) -> Measured:
 
 @contextlib.contextmanager
 def running_sink() -> Iterator[str]:
-    """The address of a process that reads whatever comes."""
+    """Runs a process that discards its input, and yields its address."""
     command = [sys.executable, "-m", "loadtest.generators.byte_stream", "sink"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as sink:
         assert sink.stdin is not None and sink.stdout is not None

@@ -1,4 +1,4 @@
-"""What the import of a client library adds to a program: kvorum's and others, in turns."""
+"""Benchmarks the CPU time and memory of importing kvorum's client and other client libraries."""
 
 import contextlib
 import math
@@ -12,13 +12,13 @@ from loadtest.suite.client_bench import other_clients
 from loadtest.suite.loads import Measured, Sizes
 
 STARTS = 20
-"""In a round."""
+"""Per round."""
 
 CASES = {
     "import-client": ("from kvorum import Client", "import pyetcd"),
     "import-asyncio-client": ("from kvorum import AsyncClient", "import aetcd"),
 }
-"""Ours, and theirs."""
+"""The import of kvorum's client, and the one to compare it with."""
 
 TELL = """
 import os, time
@@ -29,20 +29,20 @@ print(cpu_s * 1e3, pages * os.sysconf("SC_PAGE_SIZE") / 2**20)
 
 
 class ImportBench:
-    """The cases. The other libraries stand in the reference's column."""
+    """The import cases. Other libraries appear in the `reference` column."""
 
     def __init__(self, sizes: Sizes, others: str | None) -> None:
         self._starts = max(2, int(STARTS * sizes.share))
         self._others = others
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Import all once, which compiles them, as they are where they are installed."""
+        """Imports each library once, so that its bytecode is cached as in an installation."""
         for case in cases:
             for kind in Kind:
                 self.measure(case, kind)
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of one library: by how much the medians of its starts are above those of an empty program."""
+        """One round of one library: its median startup costs minus those of an empty program."""
         ours, theirs = CASES[case]
         python, code = (sys.executable, ours) if kind is Kind.KVORUM else (self._others, theirs)
         if python is None:
@@ -55,7 +55,7 @@ class ImportBench:
 
 
 def _started(python: str, code: str) -> tuple[float, float]:
-    """(ms of CPU, MiB) that a program has taken when it has run this."""
+    """(CPU ms, MiB) of a new process after running `code`."""
     told = subprocess.run(
         [python, "-c", code + TELL], capture_output=True, text=True, env=server_environment(), check=True
     ).stdout.split()

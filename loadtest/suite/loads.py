@@ -1,4 +1,4 @@
-"""What the benchmark loads servers with, and what a round of it measures."""
+"""The benchmark's workloads, and the functions that measure one round of each."""
 
 import json
 import re
@@ -21,7 +21,7 @@ Measured = dict[str, float]
 
 
 class Load(NamedTuple):
-    """Requests as the generator makes them."""
+    """A workload for the request generator."""
 
     path: str
     message: bytes
@@ -31,9 +31,9 @@ class Load(NamedTuple):
 
 
 class Sizes(NamedTuple):
-    """How much is done in one round."""
+    """The amount of work in one round."""
 
-    share: float  # of the requests of a full round
+    share: float  # fraction of a full round's requests
     puts_fan_out: int
     connections_fan_out: int
     idle_s: float
@@ -58,7 +58,7 @@ LOADS = {
 
 
 def cpu_s(members: Sequence[Server]) -> float:
-    """What these members have used so far."""
+    """The members' total CPU time so far."""
     return sum(processes.cpu_s(member.pid) for member in members)
 
 
@@ -69,8 +69,8 @@ def pids(members: Sequence[Server]) -> set[int]:
 def run_client(
     asked: Sequence[Server], module: str, *arguments: str, members: Sequence[Server] = ()
 ) -> tuple[dict[str, float], float]:
-    """Runs a load process against the servers asked; returns what it measured, and the CPU seconds used meanwhile by
-    the `members` of their cluster (default: those asked)."""
+    """Runs a load generator against the servers `asked`. Returns its results, and the CPU seconds that `members`
+    (default: `asked`) used meanwhile."""
     members = members or asked
     server = asked[0]
     command = [sys.executable, "-m", module, ",".join(one.address for one in asked), *arguments]
@@ -86,12 +86,12 @@ def run_client(
     if client.returncode or not answer:
         raise SystemExit(f"{module} failed against {server.kind.value}:\n{server.log_tail(5)}")
     if pids(members) != running:
-        raise SystemExit(f"{server.kind.value} changed its processes under load:\n{server.log_tail(5)}")
+        raise SystemExit(f"{server.kind.value} restarted processes under load:\n{server.log_tail(5)}")
     return json.loads(answer), cpu
 
 
 def own_load(asked: Sequence[Server], load: Load, members: Sequence[Server] = (), token: str = "") -> Measured:
-    """A round of requests, by the project's own generator, spread evenly over the servers asked."""
+    """One round with the built-in generator, spread evenly over the servers `asked`."""
     arguments = [load.path, "--message", load.message.hex(), "--requests", str(load.requests)]
     arguments += ["--connections", str(load.connections), "--streams", str(load.streams)]
     arguments += ["--warm-up", str(max(10, load.requests // 20)), "--token", token]
@@ -100,7 +100,7 @@ def own_load(asked: Sequence[Server], load: Load, members: Sequence[Server] = ()
 
 
 def figures(load: Load, seconds: float, cpu_s: float) -> Measured:
-    """What a round of this load gives; on average all its streams have a request under way."""
+    """The results of one round, assuming that every stream always has a request in flight."""
     requests = load.requests
     return {
         "throughput": requests / seconds,
@@ -110,7 +110,7 @@ def figures(load: Load, seconds: float, cpu_s: float) -> Measured:
 
 
 def h2load(asked: Sequence[Server], load: Load) -> Measured:
-    """The same, at one server, by h2load: replies are checked by their number and by the size of what they carry."""
+    """One round with h2load against one server. Responses are checked by count and payload size."""
     (server,) = asked
     with tempfile.NamedTemporaryFile() as body:
         body.write(grpc_message(load.message))
@@ -131,7 +131,7 @@ def h2load(asked: Sequence[Server], load: Load) -> Measured:
     succeeded, data = re.search(r"(\d+) succeeded", out), re.search(r"\((\d+)\) data", out)
     elapsed = re.search(r"finished in ([\d.]+)(us|ms|s)", out)
     if not (succeeded and data and elapsed) or int(succeeded[1]) != load.requests or int(data[1]) < 10 * load.requests:
-        raise SystemExit(f"h2load against {server.kind.value}: not every request was answered\n{out}")
+        raise SystemExit(f"h2load against {server.kind.value}: some requests did not succeed\n{out}")
     seconds = float(elapsed[1]) * {"us": 1e-6, "ms": 1e-3, "s": 1.0}[elapsed[2]]
     return figures(load, seconds, cpu)
 

@@ -1,4 +1,4 @@
-"""The benchmark's cases of the gRPC proxies, kvorum's and the reference's, each in front of a member of its kind."""
+"""Benchmark cases for kvorum's and etcd's gRPC proxies, each in front of a member of the same implementation."""
 
 import contextlib
 import math
@@ -27,14 +27,14 @@ FAN_OUTS: Mapping[str, tuple[int, int]] = {
 """Connections, and watchers on each."""
 
 WATCHERS: Final = {f"watchers-{number}": number for number in (10, 100, 1_000, 10_000, 100_000)}
-"""How the cost of an event grows with those who watch: by case, watchers."""
+"""The number of watchers per case, to show how the cost of an event scales."""
 
 STREAMS: Final = 100
 DELIVERIES: Final = 200_000
 
 
 class ProxyBench:
-    """The cases over one pair of proxies, each in front of its member."""
+    """The proxy cases, which share one pair of proxies and members."""
 
     def __init__(self, sizes: Sizes, members: Mapping[Kind, Server], proxies: Mapping[Kind, Server]) -> None:
         self._sizes = sizes
@@ -42,12 +42,12 @@ class ProxyBench:
         self._proxies = proxies
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """What the cases read."""
+        """Writes the keys that the cases read."""
         for proxy in self._proxies.values():
             own_load([proxy], LOADS["put"]._replace(requests=200))
 
     def measure(self, case: str, kind: Kind) -> Measured:
-        """One round of one case through one proxy; the CPU is the proxy's alone."""
+        """One round of one case through one proxy; only the proxy's CPU is counted."""
         proxy, sizes = self._proxies[kind], self._sizes
         if case == "proxy-idle":
             return {"memory (PSS)": processes.pss_bytes(proxy.pid) / MIB}
@@ -65,18 +65,18 @@ class ProxyBench:
 
 
 def _cost(server: Server, connections: int, watchers: int, puts: int) -> float:
-    """NaN where the reference gives up: its proxy ends a stream that has not taken a reply within 50 ms (PX15)."""
+    """NaN if etcd's proxy closes a stream, as it does when a response is not consumed within 50 ms (PX15)."""
     try:
         return fan_out(server, connections, watchers, puts)["server CPU"]
     except SystemExit as error:
         if server.kind is Kind.KVORUM:
             raise
-        print(f"no figure, the reference ended a watch: {error}", file=sys.stderr)
+        print(f"no result, etcd closed a watch: {error}", file=sys.stderr)
         return math.nan
 
 
 def shape(watchers: int, share: float) -> tuple[int, int, int]:
-    """So many watchers as (connections, watchers on each, puts): at most 100 streams, and much the same work each."""
+    """Splits `watchers` into (connections, watchers on each, puts), with at most 100 streams and similar total work."""
     connections = max(1, min(STREAMS, watchers // 10))
     return connections, watchers // connections, max(2, min(200, int(DELIVERIES * share) // watchers))
 

@@ -113,9 +113,9 @@ def plot(results: Sequence[Result], path: Path) -> None:
 
 
 def plot_watchers(results: Sequence[Result], path: Path) -> None:
-    """CPU per delivery against the number of watchers, at member and proxy, ours and the reference's, in one picture.
+    """Plots CPU per delivery against the number of watchers, for the members and proxies of kvorum and etcd.
 
-    Nothing is written when fewer than two numbers of watchers were measured.
+    Writes nothing if fewer than two watcher counts were measured.
     """
     lines: dict[str, list[tuple[int, float]]] = {}
     for result in results:
@@ -135,8 +135,8 @@ def plot_watchers(results: Sequence[Result], path: Path) -> None:
     axes.set_xscale("log")
     axes.set_yscale("log")
     axes.set_xlabel("watchers of one key")
-    axes.set_ylabel("CPU of the server alone, us per event delivered")
-    axes.set_title("The cost of an event by the number of those who watch (up to 100 streams)")
+    axes.set_ylabel("server CPU, us per delivered event")
+    axes.set_title("Cost per event by number of watchers (up to 100 streams)")
     axes.grid(visible=True, which="both", alpha=0.3)
     axes.legend()
     figure.tight_layout()

@@ -1,4 +1,4 @@
-"""What the benchmark wants: one row per figure, with the floor (target) and the wish (goal)."""
+"""Benchmark thresholds: one row per measurement, with a required value (target) and a desired one (goal)."""
 
 import math
 import statistics
@@ -8,15 +8,14 @@ from typing import Final, NamedTuple
 
 
 class Against(Enum):
-    """What a target is compared with."""
+    """The quantity that a target applies to."""
 
     RATIO = "ours / reference"
     OURS = "ours alone"
 
 
 class Figure(NamedTuple):
-    """One figure of one case. `higher` says which way is better; target and goal are inclusive, None where none is
-    agreed."""
+    """One measurement of one case. `higher` is true if more is better. Target and goal are inclusive; None if unset."""
 
     case: str
     name: str
@@ -28,7 +27,7 @@ class Figure(NamedTuple):
 
 
 class Result(NamedTuple):
-    """A figure's medians over the rounds, and how they stand."""
+    """A measurement's medians over the rounds, and whether they meet its target and goal."""
 
     figure: Figure
     ours: float
@@ -36,7 +35,7 @@ class Result(NamedTuple):
 
     @property
     def ratio(self) -> float:
-        """Ours / reference; NaN when the reference has none."""
+        """kvorum / reference; NaN without a reference value."""
         return self.ours / self.reference if self.reference else math.nan
 
     def _meets(self, bound: float | None) -> bool:
@@ -47,7 +46,7 @@ class Result(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        if self.figure.target is None or math.isnan(self.reference):  # nobody has measured it
+        if self.figure.target is None or math.isnan(self.reference):  # not measured
             return "-"
         return "goal" if self._meets(self.figure.goal) else "target" if self._meets(self.figure.target) else "MISSED"
 
@@ -61,7 +60,7 @@ OF_BYTES: Final = ("GB/s", "s/GB")
 
 
 def _rates(case: str, throughput: Bounds, cpu: Bounds, units: tuple[str, str] = OF_REQUESTS) -> tuple[Figure, Figure]:
-    """CPU is that of the server that is measured: of all members of a cluster together, of a proxy or gateway alone."""
+    """Throughput and CPU rows. CPU is summed over a cluster's members; for a proxy or gateway, only its own counts."""
     return (
         Figure(case, "throughput", units[0], True, Against.RATIO, *throughput),
         Figure(case, "server CPU", units[1], False, Against.RATIO, *cpu),
@@ -69,7 +68,7 @@ def _rates(case: str, throughput: Bounds, cpu: Bounds, units: tuple[str, str] = 
 
 
 def _waits(case: str, latency: Bounds, cpu: Bounds) -> tuple[Figure, Figure]:
-    """For few requests at a time, where each is waited for."""
+    """Latency and CPU rows, for cases with few requests in flight."""
     return (
         Figure(case, "mean latency", "us", False, Against.RATIO, *latency),
         Figure(case, "server CPU", "us/req", False, Against.RATIO, *cpu),
@@ -77,7 +76,7 @@ def _waits(case: str, latency: Bounds, cpu: Bounds) -> tuple[Figure, Figure]:
 
 
 def _clients(case: str, others: Sequence[str], throughput: Bounds, cpu: Bounds) -> tuple[Figure, ...]:
-    """A client library of ours beside others; CPU is the client's."""
+    """Rows that compare kvorum's client with other libraries; CPU is the client's."""
     return tuple(
         figure
         for other in others
@@ -177,7 +176,7 @@ FIGURES: Final = (
     *_clients("client-get-threads", OLD_CLIENT, (1.0, 2.0), (0.8, 0.5)),
     *_clients("client-put-serial", OLD_CLIENTS, (1.0, 2.0), (0.8, 0.5)),
     *_clients("client-get-serial", OLD_CLIENTS, (1.0, 2.0), (0.8, 0.5)),
-    # Here the server limits ours. How much faster the client itself is, the cases say in which it is alone.
+    # The server is the bottleneck here; the client-alone cases show the client's own speed.
     *_clients("client-events", OLD_CLIENT, (3.0, 10.0), (0.2, 0.1)),
     *_clients("client-alone-put", OLD_CLIENTS, (5.0, 8.0), (0.2, 0.125)),
     *_clients("client-alone-get", OLD_CLIENTS, (5.0, 8.0), (0.2, 0.125)),
@@ -209,7 +208,7 @@ Rounds = Mapping[tuple[str, str], Sequence[float]]
 
 
 def _median(values: Sequence[float]) -> float:
-    """Of the rounds that gave one; NaN when none did."""
+    """The median of the rounds that have a value; NaN if none has."""
     return statistics.median([value for value in values if not math.isnan(value)] or [math.nan])
 
 

@@ -1,4 +1,4 @@
-"""What one call of `kvorumctl` costs beside one of etcdctl, start included: both ask the same member, in turns."""
+"""Benchmarks one invocation of `kvorumctl` against etcdctl, including startup. They alternate on the same member."""
 
 import contextlib
 import resource
@@ -13,27 +13,27 @@ from loadtest.harness.launcher import Kind, Server, reference_tool, running, ser
 from loadtest.suite.loads import Measured, Sizes
 
 CALLS = 40
-"""In a round."""
+"""Per round."""
 
 VALUE = "v" * 256
 CASES = {"tool-put": (["put", "key", VALUE], "OK\n"), "tool-get": (["get", "key"], f"key\n{VALUE}\n")}
-"""What is called, and what that must print."""
+"""Each case's arguments and expected output."""
 
 
 def tool(kind: Kind) -> Path:
-    """The program, as it is installed."""
+    """The installed executable."""
     return Path(sys.executable).with_name("kvorumctl") if kind is Kind.KVORUM else reference_tool("etcdctl")
 
 
 class ToolBench:
-    """The cases, at one member."""
+    """The command-line tool cases, against one member."""
 
     def __init__(self, sizes: Sizes, server: Server) -> None:
         self._calls = max(2, int(CALLS * sizes.share))
         self._server = server
 
     def prepare(self, cases: Sequence[str]) -> None:
-        """Write what is read, which also compiles what our tool loads, as it is where that is installed."""
+        """Writes the key to read, which also caches kvorumctl's bytecode as in an installation."""
         self.measure("tool-put", Kind.KVORUM)
 
     def measure(self, case: str, kind: Kind) -> Measured:
@@ -48,13 +48,13 @@ class ToolBench:
             done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
             calls.append((_children_cpu_s() - before, time.perf_counter() - began))
             if done.stdout != answer:
-                raise SystemExit(f"{' '.join(command)} has answered {done.stdout!r} {done.stderr!r}")
+                raise SystemExit(f"{' '.join(command)} printed {done.stdout!r} {done.stderr!r}")
         cpu_s, time_s = (median(figures) for figures in zip(*calls, strict=True))
         return {"CPU": cpu_s * 1e3, "time": time_s * 1e3}
 
 
 def _children_cpu_s() -> float:
-    """What children that have ended have used."""
+    """The CPU time of exited children."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 

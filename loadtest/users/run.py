@@ -1,6 +1,6 @@
-"""One run of a scenario: its options, what it reports, and its end, at which everything written must have arrived.
+"""One run of a scenario: its options, its reports, and the final check that every write was delivered.
 
-In a distributed run each worker process is a run of its own, with keys of its own.
+In distributed mode, each worker process is a separate run with its own keys.
 """
 
 import itertools
@@ -28,7 +28,7 @@ from kvorum.ranges import end_of_prefix
 from loadtest.checks import Expectation, Fault, FaultKind, RevisionFloor
 
 SETTLE_S = 30.0
-"""How long after the load has stopped nothing at all may arrive, while something is still to come."""
+"""After the load stops: how long to wait without progress for outstanding events and responses."""
 CALL_TIMEOUT_S = 30.0
 _INTERRUPTED_S = 2.0
 _POLL_S = 0.02
@@ -39,11 +39,11 @@ _log = logging.getLogger("loadtest")
 
 
 class FaultError(Exception):
-    """What a check has found; locust counts equal texts together."""
+    """A violation found by a check; locust groups failures by their text."""
 
 
 class CallError(Exception):
-    """A call ended with that code and message."""
+    """A failed call, with its gRPC code and message."""
 
     def __init__(self, error: grpc.RpcError) -> None:
         super().__init__(f"{error.code().name}: {error.details()}")
@@ -51,29 +51,29 @@ class CallError(Exception):
 
 
 class Run:
-    """What the users of one run share. Each scenario has a class of its own below this one."""
+    """The state shared by the users of one run. Each scenario subclasses it."""
 
     rate: ClassVar[float] = 0.0
-    """How many tasks a second a user begins unless --user-rate says otherwise; 0: one after the other."""
+    """The default of --user-rate, in tasks per second per user; 0 is unlimited."""
 
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
-        """Adds the scenario's options, which the web page offers, too."""
+        """Adds the scenario's options, which also appear in the web UI."""
 
     @staticmethod
     def fixed_users(options: Namespace) -> Mapping[type[User], int]:
-        """The classes whose users are so many, however many users there are."""
+        """The user classes with a fixed count, regardless of the total number of users."""
         return {}
 
     def prepare(self) -> None:
-        """Writes what must be there before the users start."""
+        """Writes the initial data, before the users start."""
 
     def __init__(self, environment: Environment) -> None:
         self.options = options_of(environment)
         self.prefix = f"loadtest/{os.getpid():x}-{time.time_ns():x}/".encode()
-        """Of all keys of this run."""
+        """The prefix of all keys of this run."""
         self.stopped = Event()
-        """Set when no user may begin anything more."""
+        """Set when users must not start new calls."""
         self.in_flight = 0
         self.floor = RevisionFloor()
         self._fire: Callable[..., None] = environment.events.request.fire
@@ -86,9 +86,9 @@ class Run:
         self._faults = 0
 
     def channel(self, authority: str = "") -> grpc.Channel:
-        """A connection for one user: its own, or with --connections one that it shares.
+        """A connection for one user; shared with --connections.
 
-        `authority`: what it says the server's name is, instead of its address.
+        `authority` replaces the address as the server name.
         """
         channels = self._channels.setdefault(authority, [])
         turn = next(self._turns.setdefault(authority, itertools.count()))
@@ -105,7 +105,7 @@ class Run:
         return channels[-1]
 
     def done(self, kind: str, name: str, seconds: float, size_bytes: int = 0) -> None:
-        """Reports something that went well."""
+        """Reports a success."""
         self._reported += 1
         self._fire(
             request_type=kind,
@@ -117,7 +117,7 @@ class Run:
         )
 
     def failed(self, kind: str, name: str, seconds: float, error: Exception) -> None:
-        """Reports something that failed: the run's exit status is 1."""
+        """Reports a failure, which makes the run's exit status 1."""
         self._fire(
             request_type=kind,
             name=name,
@@ -128,7 +128,7 @@ class Run:
         )
 
     def report(self, name: str, faults: Iterable[Fault]) -> None:
-        """Reports what a check has found, as failures."""
+        """Reports a check's violations as failures."""
         for fault in faults:
             self._faults += 1
             if self._faults <= _LOGGED_FAULTS:
@@ -136,18 +136,18 @@ class Run:
             self.failed("check", name, 0.0, FaultError(fault.kind.value))
 
     def expect(self, name: str, expectation: Expectation) -> None:
-        """Waits for it at the end of the run."""
+        """Registers an expectation to await at the end of the run."""
         self._expectations[expectation] = name
 
     def forget(self, expectation: Expectation) -> None:
         self._expectations.pop(expectation, None)
 
     def at_end(self, close: Callable[[], None]) -> None:
-        """Calls `close` once everything has arrived, or never will."""
+        """Calls `close` once all expectations are complete or have timed out."""
         self._closers.append(close)
 
     def end(self) -> None:
-        """Lets no user begin anything, waits for what is on its way, and reports what does not come."""
+        """Stops new calls, waits for those in flight and their events, and reports any that are missing."""
         if self.stopped.is_set():
             return
         self.stopped.set()
@@ -160,7 +160,7 @@ class Run:
         self._close()
 
     def interrupt(self) -> None:
-        """Ends without a verdict on what is still on its way: the servers may have been interrupted, too."""
+        """Stops without checking calls in flight, since the servers may have been interrupted too."""
         if self.stopped.is_set():
             return
         self.stopped.set()
@@ -183,12 +183,12 @@ class Run:
             try:
                 delete(DeleteRangeRequest(key=self.prefix, range_end=end), timeout=CALL_TIMEOUT_S)
             except grpc.RpcError as error:
-                _log.warning("the keys below %r are left: %s", self.prefix, CallError(error))
+                _log.warning("cannot delete the keys under %r: %s", self.prefix, CallError(error))
             for channel in channels:
                 channel.close()
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Returns when it is so, or when nothing has been reported for that long."""
+        """Waits for the condition, or until nothing has been reported for `timeout_s`."""
         deadline, reported = time.monotonic() + timeout_s, self._reported
         while not condition() and time.monotonic() < deadline:
             gevent.sleep(_POLL_S)
@@ -197,7 +197,7 @@ class Run:
 
 
 def options_of(environment: Environment) -> Namespace:
-    """The command line, as the web page may have changed it."""
+    """The command-line options, including changes from the web UI."""
     options: Namespace | None = environment.parsed_options
     assert options is not None
     return options
@@ -207,30 +207,30 @@ _current: list[Run] = []
 
 
 def current() -> Run:
-    """The run that goes on."""
+    """The run in progress."""
     return _current[-1]
 
 
 def define(scenario: type[Run]) -> None:
-    """Makes the file that calls it, once, the file of that scenario."""
+    """Registers a scenario. Its locustfile calls this once."""
 
     def add_options(parser: LocustArgumentParser) -> None:
-        rate = f"tasks that a user begins a second, 0: one after the other (default {scenario.rate:g})"
+        rate = f"tasks per second per user; 0: unlimited (default {scenario.rate:g})"
         parser.add_argument("--user-rate", type=float, default=scenario.rate, help=rate)
-        parser.add_argument("--connections", type=int, default=0, help="users share so many; 0: each has its own")
-        parser.add_argument("--figures", type=Path, help="JSON file for all figures", include_in_web_ui=False)
+        parser.add_argument("--connections", type=int, default=0, help="number of shared connections; 0: one per user")
+        parser.add_argument("--figures", type=Path, help="JSON file for the results", include_in_web_ui=False)
         scenario.add_options(parser)
 
     def on_init(environment: Environment, **_: Any) -> None:
-        # Without the web page the options are final, and what is prepared now is not of the run's time.
+        # In headless mode the options are final, and preparing now keeps the setup out of the run time.
         if options_of(environment).headless and not isinstance(environment.runner, MasterRunner):
             run = scenario(environment)
             _current.append(run)
             try:
                 run.prepare()
-            except RescheduleTask as failed:  # ends locust, with the error in its log
+            except RescheduleTask as failed:  # locust exits and logs the error
                 raise ConnectionError(f"the scenario cannot be prepared: {failed.__cause__}") from None
-        # Timers count from when the loop last looked at the clock, which was before the imports.
+        # Timers use the loop's cached time, which predates the imports.
         gevent.get_hub().loop.update_now()
 
     def on_start(environment: Environment, **_: Any) -> None:
@@ -242,7 +242,7 @@ def define(scenario: type[Run]) -> None:
         _current.append(run)
         try:
             run.prepare()
-        except (RescheduleTask, StopUser):  # it failed, as was reported, or the page has ended the run
+        except (RescheduleTask, StopUser):  # an already reported failure, or a stop from the web UI
             run.stopped.set()
 
     def on_stopping(environment: Environment, **_: Any) -> None:

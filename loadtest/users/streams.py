@@ -1,4 +1,4 @@
-"""Streams of a locust user, each read by a greenlet of its own: watches, and leases that are kept alive."""
+"""The watch and lease keep-alive streams of a locust user, each read by its own greenlet."""
 
 import queue
 import time
@@ -34,7 +34,7 @@ Reply = TypeVar("Reply", bound=Message)
 
 
 class _Stream(ABC, Generic[Request, Reply]):
-    """A bidirectional call that is opened again when it ends, which is reported as a failure, until the run ends."""
+    """A bidirectional stream. If it closes during the run, it reports a failure and reopens."""
 
     def __init__(self, run: Run, channel: grpc.Channel, path: str, replies: type[Reply]) -> None:
         if run.stopped.is_set():
@@ -58,16 +58,16 @@ class _Stream(ABC, Generic[Request, Reply]):
 
     @abstractmethod
     def on_open(self) -> None:
-        """A new call has begun: says again what the last one was told."""
+        """Resends the previous stream's requests on a new stream."""
 
     @abstractmethod
     def on_reply(self, reply: Reply) -> None:
-        """One of the server's messages."""
+        """Handles one response."""
 
     def _read(self) -> None:
         while not self._closed:
             self._call = self._method(iter(self._requests.get, None))
-            error: Exception = FaultError("the server ended the stream")
+            error: Exception = FaultError("the server closed the stream")
             try:
                 for reply in self._call:
                     self.on_reply(reply)
@@ -75,7 +75,7 @@ class _Stream(ABC, Generic[Request, Reply]):
                 error = CallError(ended)
             except Exception:
                 self._call.cancel()
-                self.run.failed("stream", self.name, 0.0, FaultError("the reader broke"))
+                self.run.failed("stream", self.name, 0.0, FaultError("the stream reader crashed"))
                 raise
             finally:
                 self._requests.put(None)
@@ -87,7 +87,7 @@ class _Stream(ABC, Generic[Request, Reply]):
 
 
 class Watch:
-    """One watch of a stream; the check knows where it stands."""
+    """One watch of a stream; its check tracks the revision."""
 
     __slots__ = ("asked", "cancelled", "check", "name", "on_event", "request", "watch_id")
 
@@ -104,7 +104,7 @@ class Watch:
 
 
 class WatchStream(_Stream[WatchRequest, WatchResponse]):
-    """Any number of watches. Reports how long each create takes and, from the values' stamps, each event."""
+    """A stream of watches. Reports create latency, and event latency from the timestamps in the values."""
 
     def __init__(self, run: Run, channel: grpc.Channel) -> None:
         self._watches: dict[int, Watch] = {}
@@ -123,7 +123,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
         prev_kv: bool = False,
         progress_notify: bool = False,
     ) -> Watch:
-        """Watches a range from where its check stands; its events are reported under that name."""
+        """Watches a range from the check's revision, and reports its events under `name`."""
         request = WatchCreateRequest(key=key, range_end=range_end, prev_kv=prev_kv, progress_notify=progress_notify)
         watch = Watch(name, request, check, on_event)
         self.run.expect(name, check)
@@ -138,7 +138,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
             self.send(WatchRequest(cancel_request=WatchCancelRequest(watch_id=watch.watch_id)))
 
     def ask_progress(self) -> None:
-        """The answer, which a server may withhold, is reported."""
+        """Requests progress. The response, which a server may withhold, is reported."""
         if self._progress_asked is None:
             self._progress_asked = time.perf_counter()
         self.send(WatchRequest(progress_request=WatchProgressRequest()))
@@ -162,7 +162,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
             for each in self._watches.values():
                 self.run.report(each.name, each.check.take(reply))
         elif (watch := self._watches.get(reply.watch_id)) is None:
-            self.run.failed("stream", self.name, 0.0, FaultError("a reply for a watch that does not exist"))
+            self.run.failed("stream", self.name, 0.0, FaultError("a response for an unknown watch"))
         elif reply.canceled:
             del self._watches[reply.watch_id]
             if not watch.cancelled:
@@ -200,7 +200,7 @@ class WatchStream(_Stream[WatchRequest, WatchResponse]):
 
 
 class KeepAliveStream(_Stream[LeaseKeepAliveRequest, LeaseKeepAliveResponse]):
-    """Keeps leases alive. Reports how long each ask waits for its reply."""
+    """A lease keep-alive stream. Reports the latency of each keep-alive."""
 
     def __init__(self, run: Run, channel: grpc.Channel, check: LeaseCheck, granted_ttl_s: int) -> None:
         self._check = check

@@ -1,4 +1,4 @@
-"""A locust user with a connection to the cluster: calls that are timed, reported and checked."""
+"""The base locust user, whose calls to the cluster are timed, reported and checked."""
 
 import time
 from collections.abc import Callable
@@ -44,17 +44,17 @@ def _wrote(reply: TxnResponse) -> bool:
 
 
 class Client:
-    """Calls over one connection.
+    """A client with one connection.
 
-    A call that fails is reported as such and ends the user's task, a call after the end of the run ends the user.
-    Linearizable replies must not be older than any reply given before, to whichever client of the run.
+    A failed call is reported and aborts the user's task; a call after the run is over stops the user. A linearizable
+    response must not be older than any earlier response to any client of the run.
     """
 
     def __init__(self, run: Run, channel: grpc.Channel) -> None:
         self.run = run
         self.channel = channel
         self.refusal: grpc.StatusCode | None = None
-        """What a call of this client may be refused with: counted apart, and no failure."""
+        """An expected rejection code, which is counted separately and is not a failure."""
         self._put: Callable[..., PutResponse] = channel.unary_unary(
             "/etcdserverpb.KV/Put", PutRequest.SerializeToString, PutResponse.FromString
         )
@@ -92,11 +92,11 @@ class Client:
         return self._call("LeaseGrant", self._grant, LeaseGrantRequest(TTL=ttl_s))
 
     def revoke(self, lease_id: int, acked: AckedWrites | None = None) -> LeaseRevokeResponse:
-        """Of a lease that has a key."""
+        """Revokes a lease that has a key."""
         return self._call("LeaseRevoke", self._revoke, LeaseRevokeRequest(ID=lease_id), lambda _: True, acked)
 
     def list(self, prefix: bytes, name: str = "Range (list)") -> RangeResponse:
-        """All that begins with `prefix`, at one revision."""
+        """All keys with `prefix`, at one revision."""
         return self.range(RangeRequest(key=prefix, range_end=end_of_prefix(prefix)), name)
 
     def _call(
@@ -107,7 +107,7 @@ class Client:
         wrote: Callable[[Reply], bool] | None = None,
         acked: AckedWrites | None = None,
     ) -> Reply:
-        """`wrote` tells whether a reply's revision is of the call's own making; None: its revision says nothing."""
+        """`wrote` returns whether the call created the response's revision; None skips the revision check."""
         run = self.run
         if run.stopped.is_set():
             raise StopUser
@@ -138,7 +138,7 @@ class Client:
 
 
 class EtcdUser(User):
-    """A user of the cluster with a connection; begins --user-rate tasks a second at most."""
+    """A locust user with a connection; it starts at most --user-rate tasks per second."""
 
     abstract = True
 
@@ -156,6 +156,6 @@ class EtcdUser(User):
 
 
 def pace(rate: float) -> Callable[[User], float]:
-    """How long to wait before the next task, for so many a second; 0: not at all."""
+    """A wait function for `rate` tasks per second; 0 is unlimited."""
     pace: Callable[[User], float] = constant_throughput(rate) if rate > 0 else constant(0)
     return pace

@@ -1,15 +1,15 @@
-"""Starts the member of a pod, whose name ends in its number: it founds the cluster with the others, or joins them.
+"""Starts the member of a StatefulSet pod, which either bootstraps the cluster with the other pods or joins it.
 
     start_member.py --pod kvorum-1 --size 3 --host '{pod}.kvorum-peers' --data-dir /data [--founds] -- FLAGS…
 
-A pod that has its data starts as it is. One without asks the others. If they serve, it joins them: as the new member
-that the cluster waits for, or in the place of one that has lost its data, which is removed first. If nobody serves, it
-founds a cluster with the others, if it may (--founds), else it waits for them.
+The pod name must end in its ordinal. A pod with data starts normally. A pod without data queries the others. If they
+are serving, it joins as the new member that the cluster expects, or replaces the member that lost its data, which it
+removes first. If none is serving, it bootstraps a cluster with --founds, and otherwise waits.
 
-It may only while there is no cluster yet. Later a pod that finds itself alone has lost its data at a time when all
-others are down, and must not vote for writes that it knows nothing of.
+Use --founds only until the cluster exists. After that, an empty pod that reaches no peer has lost its data while the
+others are down, and must not vote without the writes that it has lost.
 
-A cluster that asks for users takes members in and out for root alone: KVORUM_USER and KVORUM_PASSWORD say who asks.
+With authentication enabled, membership changes require root: set KVORUM_USER and KVORUM_PASSWORD.
 """
 
 import argparse
@@ -25,18 +25,18 @@ from kvorum import TLS, Client, EtcdError
 from kvorum.client.values import Member
 
 PATIENCE_S: Final = 3.0
-"""How long the others have to say who is a member."""
+"""The timeout for fetching the member list from the other pods."""
 
 ANSWERED: Final = "etcdserver: "
-"""How texts of a member begin: where one refuses or has no leader, there is a cluster."""
+"""The prefix of a member's errors. Even a rejection or "no leader" proves that a cluster exists."""
 
 AGAIN_S: Final = 2.0
 CHANGE_S: Final = 60.0
-"""How long a change of members is tried again: the cluster wants to be healthy for some seconds first."""
+"""How long a membership change is retried: the cluster must first be healthy for several seconds."""
 
 
 class Pods(NamedTuple):
-    """All pods of the set, and which one this is. URLs are by pod."""
+    """All pods of the StatefulSet, and this pod's name. URLs are keyed by pod."""
 
     own: str
     peer_urls: Mapping[str, str]
@@ -44,31 +44,31 @@ class Pods(NamedTuple):
 
 
 class Start(NamedTuple):
-    """What the member is told about its cluster."""
+    """The member's initial cluster configuration."""
 
     state: str
     cluster: str
 
 
 def founding(pods: Pods) -> Start:
-    """All pods found the cluster together."""
+    """The configuration that bootstraps a cluster of all pods."""
     return Start("new", ",".join(f"{pod}={url}" for pod, url in pods.peer_urls.items()))
 
 
 def joining(pods: Pods, members: Sequence[Member]) -> Start:
-    """The cluster is as its members say. Names are only for this start: those of pods, or ids."""
+    """The configuration for joining `members`. Their names (pod names or ids) matter only for this start."""
     names = {url: pod for pod, url in pods.peer_urls.items()}
     listed = [(names.get(url, f"{member.id:x}"), url) for member in members for url in member.peer_urls]
     return Start("existing", ",".join(f"{name}={url}" for name, url in listed))
 
 
 def take_place(pods: Pods, client: Client) -> Start:
-    """Become a member of the cluster that serves. Raises EtcdError."""
+    """Registers this pod as a member of the running cluster. Raises EtcdError."""
     url = pods.peer_urls[pods.own]
     members = client.members()
     own = next((member for member in members if url in member.peer_urls), None)
-    if own is not None and own.client_urls:  # it has served, and its data is gone
-        print(f"{pods.own} has lost its data: the member {own.id:x} is replaced", file=sys.stderr, flush=True)
+    if own is not None and own.client_urls:  # the member has run before, and has lost its data
+        print(f"{pods.own} has lost its data: replacing member {own.id:x}", file=sys.stderr, flush=True)
         client.remove_member(own.id)
         own = None
     if own is None:
@@ -79,7 +79,7 @@ def take_place(pods: Pods, client: Client) -> Start:
 def decide(
     pods: Pods, may_found: bool, connect: Callable[[Sequence[str]], Client], pause: Callable[[float], None]
 ) -> Start:
-    """How a pod without data starts; waits for the others if it has to. Raises EtcdError if they refuse it."""
+    """Chooses how a pod without data starts, waiting for peers if necessary. Raises EtcdError if they reject it."""
     others = [url for pod, url in pods.client_urls.items() if pod != pods.own]
     if not others:
         return founding(pods)
@@ -93,7 +93,9 @@ def decide(
                 if may_found:
                     return founding(pods)
                 print(
-                    f"{pods.own} may not found a cluster and waits for the others: {error}", file=sys.stderr, flush=True
+                    f"{pods.own} is waiting for peers, since bootstrap is disabled: {error}",
+                    file=sys.stderr,
+                    flush=True,
                 )
             else:
                 try:
@@ -119,14 +121,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--pod", required=True, help="this pod's name, such as kvorum-1")
     parser.add_argument("--size", required=True, type=int, help="number of pods")
-    parser.add_argument("--host", required=True, help="a pod's address: {pod} is its name, {number} its number")
+    parser.add_argument("--host", required=True, help="pod address template: {pod} is the name, {number} the ordinal")
     parser.add_argument("--data-dir", required=True, type=Path)
-    parser.add_argument("--founds", action="store_true", help="there is no cluster yet")
+    parser.add_argument("--founds", action="store_true", help="allow bootstrapping a new cluster")
     parser.add_argument("--client-port", type=int, default=2379)
     parser.add_argument("--peer-port", type=int, default=2380)
     parser.add_argument("--tls", type=Path, help="folder with ca.crt, tls.crt and tls.key, for the client port")
     parser.add_argument("--peer-tls", type=Path, help="folder with the same files for the peer port (default: --tls)")
-    parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="further flags of the member")
+    parser.add_argument("flags", nargs="*", metavar="-- FLAG", help="additional member flags")
     args = parser.parse_args()
     if args.peer_tls and not args.tls:
         parser.error("--peer-tls requires --tls")
@@ -159,7 +161,7 @@ def main() -> None:
         try:
             start = decide(pods, args.founds, partial(_connect, tls), time.sleep)
         except EtcdError as error:
-            sys.exit(f"{args.pod} is not taken into the cluster: {error}")
+            sys.exit(f"{args.pod} failed to join the cluster: {error}")
         flags += [f"--initial-cluster-state={start.state}", f"--initial-cluster={start.cluster}"]
     os.execv(sys.executable, [sys.executable, "-m", "kvorum", *flags, *args.flags])
 

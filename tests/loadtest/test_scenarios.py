@@ -243,8 +243,8 @@ def test_the_tenants_of_a_run_are_as_the_proxy_reads_them() -> None:
     [
         (("--users", "0"), "0 is less than 1"),
         (("--members", "-1"), "-1 is less than 1"),
-        (("--duration", "abc"), "'abc' is no time of a second or more"),
-        (("--duration", "10ms"), "'10ms' is no time of a second or more"),
+        (("--duration", "abc"), "'abc' is not a duration of at least 1s"),
+        (("--duration", "10ms"), "'10ms' is not a duration of at least 1s"),
     ],
 )
 def test_a_run_that_cannot_be_is_refused_before_anything_starts(

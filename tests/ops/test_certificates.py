@@ -85,7 +85,7 @@ def test_a_renewed_authority_fits_to_what_it_has_signed(tmp_path: Path) -> None:
 def test_files_of_others_are_left_alone(tmp_path: Path) -> None:
     run(tmp_path, MEMBER)
     (tmp_path / "infra0.key").write_text("nonsense")
-    with pytest.raises(CertificateError, match=r"infra0\.key holds no key that can be used"):
+    with pytest.raises(CertificateError, match=r"infra0\.key contains no usable private key"):
         run(tmp_path, days_later=340)
     assert (tmp_path / "infra0.key").read_text() == "nonsense"
 

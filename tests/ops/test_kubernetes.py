@@ -109,7 +109,7 @@ def test_pods_found_a_cluster_come_late_and_are_replaced(pods: list[Pod]) -> Non
 def test_a_pod_that_may_not_found_waits(pods: list[Pod]) -> None:
     """It has lost its data while all others are down."""
     pods[0].start(founds=False)
-    wait_until(lambda: "waits for the others" in pods[0].log_path.read_text(), "a word of it", PATIENCE_S)
+    wait_until(lambda: "is waiting for peers" in pods[0].log_path.read_text(), "a word of it", PATIENCE_S)
     assert not pods[0].data.exists()
 
 

@@ -208,7 +208,7 @@ def test_what_the_folder_was_made_with_stays(tmp_path: Path) -> None:
 def test_a_folder_that_is_no_cluster_is_never_removed(tmp_path: Path) -> None:
     (tmp_path / "precious").touch()
     for fresh in (False, True):
-        with pytest.raises(ClusterError, match="is no cluster of this command"):
+        with pytest.raises(ClusterError, match="is not empty and was not created by this command"):
             prepare(tmp_path, None, None, fresh)
     assert (tmp_path / "precious").exists()
 

@@ -13,7 +13,7 @@ def test_each_requirement_is_pinned_to_the_low_end_of_its_range() -> None:
 
 
 def test_a_requirement_without_a_low_end_is_refused() -> None:
-    with pytest.raises(ValueError, match="h11<1 names no lowest version"):
+    with pytest.raises(ValueError, match="h11<1 has no lower version bound"):
         lowest('[project]\ndependencies = ["h11<1"]\n')
 
 

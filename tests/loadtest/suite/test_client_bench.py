@@ -34,7 +34,7 @@ def test_answers_that_are_ready(ready):
 def test_an_interpreter_without_the_others(monkeypatch, capsys):
     monkeypatch.setenv("KVORUM_OTHER_CLIENTS", "/nowhere/python")
     assert other_clients() is None
-    assert "ours is measured alone: /nowhere/python does not have them" in capsys.readouterr().err
+    assert "measuring only kvorum: /nowhere/python lacks the other client libraries" in capsys.readouterr().err
 
 
 CASES = ["client-put", "client-get-threads", "client-events", "client-alone-get-serial", "client-alone-events-asyncio"]

@@ -66,7 +66,7 @@ def test_a_pause_is_seen(cluster: Cluster) -> None:
 def test_cases_are_chosen_by_name_or_beginning() -> None:
     assert cases_named("put") == ["put"]
     assert cases_named("cluster-get") == ["cluster-get-serial", "cluster-get-leader", "cluster-get-follower"]
-    with pytest.raises(argparse.ArgumentTypeError, match="nothing is no case"):
+    with pytest.raises(argparse.ArgumentTypeError, match="unknown case nothing"):
         cases_named("nothing")
 
 

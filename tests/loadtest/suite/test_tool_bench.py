@@ -25,5 +25,5 @@ def test_both_tools_are_measured(kvorum_server):
 
 def test_a_wrong_answer_ends_the_benchmark(kvorum_server, monkeypatch):
     monkeypatch.setitem(tool_bench.CASES, "tool-get", (["get", "nothing"], "something\n"))
-    with pytest.raises(SystemExit, match="get nothing has answered ''"):
+    with pytest.raises(SystemExit, match="get nothing printed ''"):
         ToolBench(QUICK, kvorum_server).measure("tool-get", Kind.KVORUM)
