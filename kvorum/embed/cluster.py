@@ -22,7 +22,7 @@ class ServerGroup(Generic[S]):
 
     def __init__(self, members: Iterable[S]) -> None:
         self.members: list[S] = []
-        """Each can be stopped, killed and restarted."""
+        """One `Server` per member. Each can be stopped, killed and restarted."""
         with ExitStack() as resources:
             for member in members:
                 resources.callback(member.close)

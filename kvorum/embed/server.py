@@ -50,6 +50,7 @@ class Server:
         if not is_linux():
             raise StartError(LINUX_ONLY)
         self.name = name
+        """The member's name."""
         self.flags = {flag.lstrip("-"): _flag_text(value) for flag, value in (flags or {}).items()}
         """The flags for the next start."""
         self.environment: dict[str, str] = {}
@@ -71,6 +72,7 @@ class Server:
                 resources.callback(shutil.rmtree, directory)
             self._resources = resources.pop_all()
         self.data_dir = Path(directory, "data").absolute()
+        """The member's data directory."""
         self.log_path = Path(directory, "kvorum.log").absolute()
         """The log of all runs."""
 

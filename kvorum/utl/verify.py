@@ -72,7 +72,8 @@ class _Checks:
         if self._replay is None:
             raise DataDirError(f"there is no WAL in {self._wal_path}; if it is elsewhere, specify --wal-dir")
         torn = "; the next start drops an unacknowledged torn write" if self._replay.torn else ""
-        return f"last entry {self._replay.entries.last_index}{torn}"
+        index = self._replay.entries.last_index
+        return f"last entry {index} in term {self._replay.entries.term_of(index)}{torn}"
 
     def store(self) -> str:
         self._db_path = data_check.pending_snapshot(f"{self._data_dir}/member/snap", self._replay) or self._db_path

@@ -86,7 +86,9 @@ MEMBER: Final = (
     Flag("backend-batch-limit", INT, "10000", NO_MEANING, "Writes per commit of etcd's bbolt backend."),
     Flag("max-txn-ops", U, "128", YES, "Limit on the number of operations in one transaction."),
     Flag("max-request-bytes", U, "1572864", YES, "Size limit for one client request, in bytes."),
-    Flag("max-concurrent-streams", U32, "4294967295", YES, "Limit on open streams per client connection; 0: none."),
+    Flag(
+        "max-concurrent-streams", U32, "4294967295", YES, "Limit on open streams per client connection; 0 is unlimited."
+    ),
     Flag("grpc-keepalive-min-time", D, "5s", YES, "Shortest allowed interval between a client's keepalive pings."),
     Flag("grpc-keepalive-interval", D, "2h", YES, "Idle time before a client gets a keepalive ping; 0 disables pings."),
     Flag(
@@ -265,7 +267,7 @@ AUTH: Final = (
         S,
         "simple",
         YES,
-        "Authentication token type: simple, or for JWT jwt,sign-method=ALG,priv-key=FILE,pub-key=FILE,ttl=DURATION.",
+        "Authentication token type: `simple` or `jwt,sign-method=ALG,priv-key=FILE,pub-key=FILE,ttl=DURATION`.",
     ),
     Flag("bcrypt-cost", U, "10", YES, "bcrypt cost factor for password hashes, 4 to 31."),
     Flag("auth-token-ttl", U, "300", YES, "Seconds after its last use until a simple authentication token expires."),

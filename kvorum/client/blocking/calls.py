@@ -110,8 +110,8 @@ class BlockingCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Written:
-        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` requires that
-        `mod_revision` (0: the key does not exist) and `if_value` that value; otherwise it raises Conflict."""
+        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` must equal
+        the key's `mod_revision` (0 if absent), and `if_value` its value; otherwise it raises Conflict."""
         return self._run(
             self._calls.put(
                 key, value, lease=lease, previous=previous, if_revision=if_revision, if_value=if_value, timeout=timeout
@@ -200,7 +200,7 @@ class BlockingCalls:
         return self._run(self._calls.update_member(id, peer_urls, timeout=timeout))
 
     def promote_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Promote a learner that has caught up to a voter."""
+        """Promote a learner to a voter, once it has caught up."""
         return self._run(self._calls.promote_member(id, timeout=timeout))
 
     def status(self, endpoint: str | None = None, *, timeout: Timeout = ...) -> Status:

@@ -43,7 +43,7 @@ class ClusterCalls:
         await self._core.ask(api.MEMBER_UPDATE, rpc.MemberUpdateRequest(ID=id, peerURLs=urls), timeout=timeout)
 
     async def promote_member(self, id: int, *, timeout: Timeout = ...) -> None:
-        """Promote a learner that has caught up to a voter."""
+        """Promote a learner to a voter, once it has caught up."""
         await self._core.ask(api.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=id), timeout=timeout)
 
     async def status(self, endpoint: str | None = None, *, timeout: Timeout = ...) -> Status:

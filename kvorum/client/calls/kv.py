@@ -90,8 +90,8 @@ class KeyCalls:
         if_value: Text | None = None,
         timeout: Timeout = ...,
     ) -> Written:
-        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` requires that
-        `mod_revision` (0: the key does not exist) and `if_value` that value; otherwise it raises Conflict."""
+        """Write a key, attached to `lease` unless that is 0 or None. For compare-and-swap, `if_revision` must equal
+        the key's `mod_revision` (0 if absent), and `if_value` its value; otherwise it raises Conflict."""
         if if_revision is None and if_value is None:
             request = put_request(key, value, lease, previous)
             return values.written(await self._core.ask(api.PUT, request, timeout=timeout))

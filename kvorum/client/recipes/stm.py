@@ -23,13 +23,9 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 Level = Literal["snapshot", "serializable", "repeatable", "committed"]
-"""The isolation level, strictest first:
-
-- snapshot: all reads are at one revision, and no key that was read or written has changed since;
-- serializable: the same, but keys that are only written may have changed;
-- repeatable: the keys read are unchanged at the commit, but an attempt may see several revisions;
-- committed: reads see committed values, and concurrent changes are overwritten.
-"""
+"""The isolation level. With `snapshot`, all reads are at one revision, and no key that was read or written has changed
+since. `serializable` allows changes to keys that are only written. With `repeatable`, the keys read are unchanged at
+the commit, but an attempt may see several revisions. `committed` overwrites concurrent changes."""
 
 PAUSE_MAX_S: Final = 0.1
 """Before a function runs again that has met a conflict several times."""
