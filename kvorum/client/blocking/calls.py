@@ -39,15 +39,15 @@ class BlockingCalls:
 
     @cached_property
     def _calls(self) -> FastPathCalls | AsyncClient:
-        """What makes the calls."""
+        """The object that implements the calls."""
         raise NotImplementedError
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """What a call gives that can begin in any thread."""
+        """Run a call that may start in any thread."""
         raise NotImplementedError
 
     def _run_in_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """What one gives that needs an event loop from the beginning."""
+        """Run a call that needs the event loop from the start."""
         raise NotImplementedError
 
     def get(

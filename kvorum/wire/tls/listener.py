@@ -28,7 +28,7 @@ HANDSHAKE_S: Final = 10.0
 """The normal handshake timeout; for plaintext connections, the time to the first byte."""
 
 NO_ROOM: Final = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM))
-DISK_FULL_S: Final = 1.0
+ACCEPT_PAUSE_S: Final = 1.0
 """How long accepting pauses when file descriptors run out."""
 
 LOG_INTERVAL_S: Final = 10.0
@@ -132,7 +132,7 @@ class TlsListener:
         except OSError as error:
             if error.errno in NO_ROOM:
                 self._log.warn("paused accepting connections", reason=(error.strerror or str(error)).lower())
-                self._pause(DISK_FULL_S, self._resume)
+                self._pause(ACCEPT_PAUSE_S, self._resume)
             return  # else it was broken before it was accepted (accept(2), "Error handling")
         connection.setblocking(False)
         task = self._loop.create_task(self._admit(connection, address_text(address)))
