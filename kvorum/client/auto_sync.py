@@ -1,6 +1,7 @@
 """Keeps a client's endpoints equal to the client URLs in the cluster's member list (`auto_sync=`)."""
 
 import asyncio
+from contextlib import suppress
 
 from kvorum.client import api
 from kvorum.client.core import Core
@@ -8,6 +9,7 @@ from kvorum.client.exceptions import EtcdError
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S
 from kvorum.client.settings import Settings, log
 from kvorum.client.transport.endpoint_sync import endpoints_of
+from kvorum.client.transport.endpoints import Endpoint
 from kvorum.pb.rpc_pb2 import MemberListRequest
 
 
@@ -26,9 +28,23 @@ async def follow_members(core: Core, settings: Settings, interval_s: float) -> N
                 for endpoint in endpoints_of(response.members)
                 if endpoint.secure in (None, uses_tls)  # the member list must not turn TLS off
             )
-            if endpoints:
+            if await _reaches_cluster(core, endpoints, response.header.cluster_id):
                 core.upstream.replace(endpoints)
                 if settings.on_sync is not None:
                     settings.on_sync(endpoints)
                 settings.endpoints = endpoints
         await asyncio.sleep(interval_s)
+
+
+async def _reaches_cluster(core: Core, endpoints: tuple[Endpoint, ...], cluster_id: int) -> bool:
+    """Behind NAT or a port mapping, the advertised URLs are unreachable, or belong to another cluster."""
+    addresses = [endpoint.address for endpoint in endpoints]
+    if core.current in addresses:
+        return True
+    for address in addresses:
+        with suppress(EtcdError):  # logged below, unless another endpoint works
+            response = await core.ask(api.MEMBER_LIST, MemberListRequest(), endpoint=address, timeout=DEFAULT_TIMEOUT_S)
+            if response.header.cluster_id == cluster_id:
+                return True
+    log().warning("keeping the endpoints: the cluster is not reachable at its advertised client URLs %s", addresses)
+    return False

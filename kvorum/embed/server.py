@@ -240,4 +240,6 @@ class Server:
 
 
 def _flag_text(value: object) -> str:
+    if isinstance(value, list | tuple):
+        return ",".join(map(str, value))
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -26,7 +26,7 @@ SOCKETS_ARE_FILES: Final = not _IS_WINDOWS
 """Whether `os.write` accepts a socket's descriptor."""
 
 WAIT_SLICE_S: Final = 0.2 if _IS_WINDOWS else None
-"""On Windows Ctrl-C does not interrupt the wait for a lock or an event, so a thread waits in slices."""
+"""On Windows Ctrl-C does not interrupt the wait for a lock, a socket or a process, so a thread waits in slices."""
 
 
 def is_linux() -> bool:
@@ -80,6 +80,18 @@ def readable_check(sock: socket.socket) -> Callable[[], object]:
         poller.register(sock, select.POLLIN)
         return partial(poller.poll, 0)
     return lambda: sock.fileno() < 0 or select.select([sock], [], [], 0)[0]
+
+
+def wait_readable(sock: socket.socket, slice_s: float) -> None:
+    """Waits in slices, so that Ctrl-C is handled on Windows. Raises TimeoutError after the socket's timeout."""
+    import select
+    import socket
+
+    left_s = sock.gettimeout() or float("inf")
+    while sock.fileno() >= 0 and not select.select([sock], [], [], min(slice_s, left_s))[0]:
+        if (left_s := left_s - slice_s) <= 0:
+            raise TimeoutError("timed out")
+        socket.socket.send(sock, b"")  # raises after another thread's shutdown, which does not wake select()
 
 
 def new_background_loop() -> asyncio.AbstractEventLoop:

@@ -149,7 +149,8 @@ class Cluster(ServerGroup[Server]):
         others = [other for other in self.running if other is not member]
         via = others[0]
         url = member.peer_url
-        member.kill()
+        if member.running:
+            member.kill()
 
         def accepted(path: str, request: Mapping[str, Any]) -> Callable[[], bool]:
             def try_once() -> bool:

@@ -107,7 +107,12 @@ class Server(embed.Server):
         self.resume()
         return super().stop()
 
+    def restart(self, timeout: float = READY_TIMEOUT_S) -> None:
+        assert self.running, "no fault would be injected"
+        super().restart(timeout)
+
     def kill(self) -> None:
+        assert self.running, "no fault would be injected"
         self._suspended.clear()
         super().kill()
 

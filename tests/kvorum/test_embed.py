@@ -76,8 +76,11 @@ def test_a_failed_start_names_the_cause_and_leaves_nothing(kind, tmp_path, monke
 
 @pytest.mark.parametrize("program", [[], [str(reference_tool("etcd"))]], ids=["kvorum", "etcd"])
 def test_tls_and_a_quiet_log(program):
-    with Server(flags={"auto-tls": True, "--log-level": "error"}, program=program) as server:
+    with Server(
+        flags={"auto-tls": True, "--log-level": "error", "cors": ["http://a:1", "http://b:1"]}, program=program
+    ) as server:
         assert server.client(tls=TLS(verify=False)).put("a", "1").revision == 2
+        assert "--cors=http://a:1,http://b:1" in server.command()
         with pytest.raises(RuntimeError, match="already running"):
             server.start()
         server.kill()

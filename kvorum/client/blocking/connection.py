@@ -17,7 +17,7 @@ from kvorum import __version__
 from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import Code
 from kvorum.net.tcp_keepalive import keep_alive
-from kvorum.runtime.platforms import SOCKETS_ARE_FILES, readable_check, unix_family
+from kvorum.runtime.platforms import SOCKETS_ARE_FILES, WAIT_SLICE_S, readable_check, unix_family, wait_readable
 from kvorum.wire.calls import NO_MESSAGE_TEXT, UnaryClientCall
 from kvorum.wire.client_connection import ClientConnection
 from kvorum.wire.limits import ClientLimits
@@ -210,6 +210,8 @@ class BlockingConnection:
 
     def read(self) -> bytes:
         """Wait for data. Raises TimeoutError."""
+        if WAIT_SLICE_S is not None and not self.has_more:
+            wait_readable(self._socket, WAIT_SLICE_S)
         data = self._socket.recv(RECEIVE_BYTES)
         if not data:
             raise ConnectionResetError("connection closed by the server")

@@ -7,12 +7,13 @@ import signal
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from typing import Final
 
 from kvorum.cli.commands import EXIT_FAILED, reason
 from kvorum.ctl.subcommands.lock_session import LockSession
 from kvorum.errors import ApiError
-from kvorum.runtime.platforms import known_signals, signal_process_group
+from kvorum.runtime.platforms import WAIT_SLICE_S, known_signals, signal_process_group
 
 WATCH_AFTER_S: Final = 0.1
 """A program that exits sooner does not pay for a watch of the lock's key."""
@@ -47,7 +48,9 @@ def run(program: list[str], held: LockSession, terminate_on_loss: bool) -> int:
     exited = threading.Event()
     threading.Thread(target=_watch_key, args=(held, exited), daemon=True).start()
     threading.Thread(target=_handle_loss, args=(held, exited, child, terminate_on_loss), daemon=True).start()
-    code = child.wait()
+    while (code := child.poll()) is None:
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(WAIT_SLICE_S)
     exited.set()
     if terminate_on_loss and held.lost.is_set():
         signal_process_group(child.pid)  # children that outlive the program

@@ -7,9 +7,9 @@ import pytest
 
 from kvorum import Client, Unavailable
 from kvorum.client.auto_sync import follow_members
-from kvorum.embed import Cluster
+from kvorum.embed import Cluster, Server
 from kvorum.pb.rpc_pb2 import Member, MemberListResponse
-from loadtest.harness.launcher import wait_until
+from loadtest.harness.launcher import Port, wait_until
 
 
 def test_calls_and_watches_survive_the_only_configured_member():
@@ -27,6 +27,19 @@ def test_calls_and_watches_survive_the_only_configured_member():
         assert fixed.endpoints == (first.address,)
 
 
+def test_advertised_urls_are_adopted_only_if_they_reach_the_same_cluster(kvorum_server, caplog):
+    with Port() as closed:
+        urls = f"http://127.0.0.1:{closed.number},http://{kvorum_server.address}"
+        with Server(flags={"advertise-client-urls": urls}) as server:
+            db = server.client(auto_sync=60)
+            db.get("a")
+            wait_until(lambda: "keeping the endpoints" in caplog.text, "the sync")
+            assert db.endpoints == (server.address,)
+    with Client(kvorum_server.address.replace("127.0.0.1", "localhost"), auto_sync=60) as db:
+        db.get("a")
+        wait_until(lambda: db.endpoints == (kvorum_server.address,), "the advertised URL")
+
+
 def test_errors_learners_and_urls_without_tls_change_nothing():
     members = [
         Member(name="plain", clientURLs=["http://a:1"]),
@@ -34,7 +47,7 @@ def test_errors_learners_and_urls_without_tls_change_nothing():
         Member(name="voter", clientURLs=["https://c:1"]),
     ]
     responses = [MemberListResponse(members=members[:count]) for count in (2, 3)]
-    core = Mock(ask=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
+    core = Mock(current="c:1", ask=AsyncMock(side_effect=[Unavailable("down"), *responses, EOFError]))
     settings = Mock(endpoints=())
     with pytest.raises(EOFError):
         asyncio.run(follow_members(core, settings, 0))
