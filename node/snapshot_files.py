@@ -99,7 +99,7 @@ def indexes(names: list[str], suffix: str) -> list[int]:
 def settle(snap_path: str, recorded_index: int, files: Files) -> None:
     """Recovers the directory at raft's startup. `recorded_index` is that of the WAL's newest snapshot record.
 
-    A complete snapshot with a record is marked for installation; all others are removed.
+    A complete snapshot with that record is marked for installation; all other unmarked ones are removed.
     """
     names = files.names(snap_path)
     for index in indexes(names, RECEIVED):

@@ -8,7 +8,7 @@ from kvorum.runtime.platforms import SOCKETS_ARE_FILES
 
 
 def plain_descriptor(transport: asyncio.BaseTransport) -> int:
-    """The descriptor for writes that bypass the transport; -1 with TLS."""
+    """The descriptor for writes that bypass the transport; -1 with TLS or where sockets are not files."""
     sock: Any = transport.get_extra_info("socket")
     if sock is None or not SOCKETS_ARE_FILES or transport.get_extra_info("ssl_object") is not None:
         return -1

@@ -169,7 +169,7 @@ class ClientLimits(ConnectionLimits):
     """Also ping while no stream is open."""
 
     keepalive_timeout_s: float = 20.0
-    """The connection is lost if the ping gets no response within this time."""
+    """The connection is lost if nothing is received for this long after the ping."""
 
     connect_timeout_s: float = 20.0
     """The timeout of one connection attempt, including the TLS handshake and the server's SETTINGS."""

@@ -89,7 +89,7 @@ class EventFeed:
 
     def on_ask(self, data: bytes, at: int) -> None:
         """Queues the WATCH_ASK payload at offset `at`; `take` responds to it."""
-        assert len(self._asks) < MAX_REQUESTS, "watch has too many asks under way"
+        assert len(self._asks) < MAX_REQUESTS, "watch has too many requests in flight"
         self._asks.append(decode_ask(data, at))
 
     @property

@@ -1,7 +1,7 @@
 """The apply process's view of leadership, derived from raft's notifications and the applied index.
 
 It determines when clients are first served, whether the lessor is primary, and whether linearizable reads need
-ReadIndex. In a single-voter cluster raft grants local reads, and revokes the grant before another member can vote.
+ReadIndex. In a single-member cluster raft grants local reads, and revokes the grant before another member can vote.
 """
 
 from __future__ import annotations

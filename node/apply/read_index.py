@@ -1,8 +1,8 @@
 """ReadIndex batching for linearizable reads in the apply process (Raft thesis, section 6.4).
 
-Apply requests the commit index from raft after the reads arrive, and serves them once that index is applied. One
-request is in flight at a time and covers all reads that arrived before it was sent; later reads wait for the next. This
-module is pure: the caller sends the requests and executes the reads.
+Apply requests the cluster's commit index, confirmed by a quorum, after the reads arrive, and serves them once that
+index is applied. One request is in flight at a time and covers all reads that arrived before it was sent; later reads
+wait for the next. This module is pure: the caller sends the requests and executes the reads.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ MEMBER: Final = (
         INT,
         "0",
         YES,
-        "Storage quota in bytes. Above it the NOSPACE alarm is raised and writes are rejected; 0 means 2 GiB.",
+        "Storage quota in bytes. When it is reached, the NOSPACE alarm rejects puts and lease grants; deletes still "
+        "work. 0 means 2 GiB; a negative value disables the quota.",
     ),
     Flag("backend-bbolt-freelist-type", S, "", NO_MEANING, "Freelist type of etcd's bbolt backend."),
     Flag("backend-batch-interval", D, "100ms", NO_MEANING, "Commit interval of etcd's bbolt backend."),
@@ -207,7 +208,7 @@ SECURITY: Final = (
     Flag("cert-file", S, "", YES, "TLS server certificate file for client connections (PEM)."),
     Flag("key-file", S, "", YES, "Private key file for --cert-file (PEM)."),
     Flag("client-cert-auth", B, "false", YES, "Require a client certificate signed by a trusted CA (mTLS)."),
-    Flag("trusted-ca-file", S, "", YES, "CA bundle that verifies client certificates for mTLS (PEM)."),
+    Flag("trusted-ca-file", S, "", YES, "CA bundle for client certificates (PEM). Setting it enforces mTLS."),
     Flag("auto-tls", B, "false", YES, "Generate a self-signed TLS certificate for client connections."),
     Flag("self-signed-cert-validity", U, "1", YES, "Lifetime of generated self-signed certificates, in years."),
     Flag("client-cert-file", S, "", NO_MEANING, "TLS certificate file that etcd uses as a client of its own API."),
@@ -340,7 +341,7 @@ MONITORING: Final = (
 )
 
 UNSAFE: Final = (
-    Flag("unsafe-no-fsync", B, "false", YES, "Skip fsync. A power failure or OS crash loses acknowledged writes."),
+    Flag("unsafe-no-fsync", B, "false", YES, "Skip fsync. A power failure or OS crash can lose or corrupt data."),
     Flag("force-new-cluster", B, "false", YES, "Recover from quorum loss: keep the data, remove all other members."),
 )
 

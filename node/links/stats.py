@@ -148,7 +148,7 @@ _RAFT: Final = (
 _APPLY: Final = (
     _gauge("etcd_server_proposals_applied_total", "Index of the last applied Raft entry."),
     _counter("etcd_server_slow_apply_total", "Requests that took longer to apply than --warning-apply-duration."),
-    _gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes (--quota-backend-bytes)."),
+    _gauge("etcd_server_quota_backend_bytes", "Storage quota in bytes (--quota-backend-bytes); -1 if unlimited."),
     _gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from the leader is being installed."),
     _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk."),
     _gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Logical database size: each uncompacted key version, once."),
@@ -164,7 +164,7 @@ _APPLY: Final = (
         "Time to execute a range request. Short ranges report the mean of their batch.",
         "success",
     ),
-    _gauge("etcd_mvcc_db_open_read_transactions", "Database reads in progress."),
+    _gauge("etcd_mvcc_db_open_read_transactions", "Long (sliced) database reads in progress."),
     _counter("etcd_mvcc_put_total", "Put operations executed by this member."),
     _counter("etcd_mvcc_delete_total", "Delete operations executed by this member."),
     _counter("etcd_mvcc_range_total", "Range (get) operations executed by this member."),
@@ -197,7 +197,7 @@ _APPLY: Final = (
     _histogram(
         "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
         INDEX_PAUSE_BOUNDS_MS,
-        "Always empty, since kvorum's key index needs no compaction. Exported for etcd dashboards.",
+        "Not reported, since kvorum's key index needs no compaction.",
     ),
     _counter("etcd_debugging_lease_granted_total", "Leases granted."),
     _counter("etcd_debugging_lease_revoked_total", "Leases revoked."),

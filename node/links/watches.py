@@ -1,4 +1,4 @@
-"""Wire format of the streams WATCHES (front to watch) and DELIVERIES (watch to front).
+"""Encodes the IPC messages between the fronts and the watch process: requests (WATCHES) and events (DELIVERIES).
 
 A front registers under a *handle*, a number that it never reuses; deliveries for a cancelled handle are dropped. Live
 registrations of one front for the same events form a *group*, so an event is addressed once for all of them.

@@ -379,7 +379,7 @@ class Driver:
 
     def _start(self, index: int, term: int, state: MembershipState) -> None:
         """Starts the core at apply's `index`. The WAL must hold that entry and all later ones."""
-        assert self._node is None, "apply said twice where it stands"
+        assert self._node is None, "apply reported its position twice"
         config = self._config
         if index < self._log.snapshot.index and self._received.is_decided():
             self._over = True

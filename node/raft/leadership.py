@@ -30,7 +30,7 @@ NEAR_MEMORY_S: Final = 600.0
 class Leadership:
     """The leadership state last announced to apply and the fronts, and the grant of local reads.
 
-    In a single-voter cluster the grant lets apply serve linearizable reads without ReadIndex. It is revoked, and apply
+    In a single-member cluster the grant lets apply serve linearizable reads without ReadIndex. It is revoked, and apply
     acknowledges that, before another member can vote.
     """
 
@@ -91,7 +91,7 @@ class Leadership:
         node.read_index(self._context.pack(self._number | OWN))
 
     def on_read_index(self, node: RawNode, index: int, context: bytes) -> None:
-        """Handles the response to an internal ReadIndex request."""
+        """Handles a ReadIndex response: `index` covers every entry that was committed before the request."""
         number = self._context.number(context)
         if number is None:
             return  # from an earlier generation
@@ -120,7 +120,7 @@ class Leadership:
             return False
         solo = node.leads and handed >= self._grant_from and node.is_alone() and node.committed_in_term
         if solo and not self.granted and self._catch_up_to is not None:
-            # A removed voter may have acknowledged entries that apply has not executed yet.
+            # A removed voter may have responded to clients for entries that apply has not executed yet.
             self._catch_up_to = max(self._catch_up_to, handed)
         catch_up_to = NEVER if self._catch_up_to is None else self._catch_up_to
         now = (node.term if lead != NOBODY else 0, lead, catch_up_to, solo)

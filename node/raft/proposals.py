@@ -52,7 +52,7 @@ class Proposals:
         self.held_bytes = sum([len(batch.data) for batch in self._held])
 
     def take(self, now: float) -> list[HeldBatch]:
-        """Removes and returns the queued batches, except those whose requests have timed out."""
+        """Empties the queue and returns its batches, dropping those whose requests have timed out."""
         batches = [batch for batch in self._held if batch.until > now]
         self._held.clear()
         self.held_bytes = 0

@@ -117,7 +117,8 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
     `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
-    write with an unknown outcome is safer than losing one. Returns the removed members. Idempotent.
+    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none and
+    writes nothing.
     """
     membership = Membership.restore(state)
     for _, _, type_, data in _entries_from(log, applied + 1):

@@ -193,8 +193,8 @@ class LogWriter:
     def tick(self, now: float, commit: int) -> None:
         """Retries after a full disk, and periodically writes the commit index without waiting for it.
 
-        Recovery does not need the commit index: apply knows its position and the leader knows the rest. Writing it with
-        every batch would double the WAL cost of a put.
+        Except for membership changes (`keep_commit`), recovery does not need the commit index: apply knows its position
+        and the leader knows the rest. Writing it with every batch would double the WAL cost of a put.
         """
         self._note_sync()
         if len(self._responses) > MAX_RESPONSES:  # each heartbeat adds some while a sync hangs

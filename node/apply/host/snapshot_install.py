@@ -8,7 +8,7 @@ from kvorum.node.snapshot_files import BACKUP, DECIDED, OUTGOING, REPLACED, File
 
 
 def install(db_path: str, snap_path: str, files: Files) -> int | None:
-    """Moves the newest accepted snapshot to the database path; returns its index, or None if there is none.
+    """Moves the newest decided snapshot to the database path; returns its index, or None if there is none.
 
     The old database is deleted only once the new one is in place. Safe to repeat after a crash at any step. Raises
     OSError.
@@ -17,7 +17,7 @@ def install(db_path: str, snap_path: str, files: Files) -> int | None:
     replaced = f"{snap_path}/{REPLACED}"
     found = indexes(files.names(snap_path), DECIDED)
     if found:
-        for older in found[:-1]:  # oldest first: a partly removed snapshot must never be the newest
+        for older in found[:-1]:  # before the move: a partly removed snapshot must never be the newest
             files.remove(place(snap_path, older, DECIDED))
         if name in files.names(directory):
             files.remove(replaced)

@@ -291,7 +291,7 @@ class Lessor:
             lease.slot = -1
 
     def turn(self, now: float) -> None:
-        """Advances the clock. Call it at least twice a second; a longer gap does not count toward TTLs.
+        """Advances the clock. Call it at least twice a second; a gap above GAP_S does not count toward TTLs.
 
         Such a gap means a long request or a paused machine, during which no keep-alive could be served.
         """
@@ -310,8 +310,9 @@ class Lessor:
     def keep_alive(self, lease_id: int, now: float) -> int:
         """Renews a lease. Returns its TTL in seconds (L7), 0 if it does not exist (L8), or WAIT.
 
-        A proposed revocation cannot be withdrawn, so the renewal waits and then returns 0 (L9). A renewal also waits
-        until the lease's checkpoint is cleared. Raises NOT_PRIMARY if leadership is unconfirmed (L33).
+        A proposed revocation cannot be withdrawn, so the renewal waits and then returns 0 (L9). A checkpointed lease is
+        renewed, but the response waits until its checkpoint is cleared. Raises NOT_PRIMARY if leadership is unconfirmed
+        (L33).
         """
         self.turn(now)
         if self._now >= self._valid_until:

@@ -1,4 +1,4 @@
-"""Creates RocksDB checkpoints for lagging followers at raft's request, one at a time, in a thread of apply.
+"""Creates the RocksDB checkpoints that Raft sends as snapshots to lagging followers, in a background thread.
 
 A checkpoint consists of hard links and takes milliseconds, but RocksDB flushes first and holds the GIL throughout (36
 ms for a 20 MiB memtable). So the thread flushes beforehand, without the GIL, until little is left.

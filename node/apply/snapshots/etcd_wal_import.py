@@ -1,7 +1,8 @@
 """Replays a stopped etcd member's WAL onto the store imported from its database, for migration.
 
 etcd's requests have the same semantics and errors as kvorum's, so each is applied like a native entry with the same
-index. Permission checks follow the etcd release that wrote the entry, so that every acknowledged write is preserved.
+index, and those that etcd rejected are rejected again. Permission checks follow the etcd release that wrote the entry,
+so that every acknowledged write is preserved.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
         if request.TTL > MAX_TTL_S:
             sink.fail(token, *errors.LEASE_TTL_TOO_LARGE)
             return
-        # The ID is chosen here and logged, so that applying the entry is deterministic.
+        # The ID and TTL are settled here and logged, so that applying the entry is deterministic.
         while request.ID == 0:
             request.ID = random_id()
         if request.TTL < member.limits.min_lease_ttl_s:

@@ -29,7 +29,7 @@ def _ids(members: Iterable[int]) -> str:
 
 @dataclass(slots=True)
 class Configuration:
-    """The disjoint sets of voters and learners. `outgoing` is empty unless the configuration is joint."""
+    """The voters and learners; no learner is a voter. `outgoing` is empty unless the configuration is joint."""
 
     incoming: set[int] = field(default_factory=set)
     outgoing: set[int] = field(default_factory=set)

@@ -52,7 +52,7 @@ def _start(raft: Raft, campaign: Campaign) -> None:
 
 def _has_unapplied_change(raft: Raft) -> bool:
     log = raft.raft_log
-    index = max(log.applied, log.first_index() - 1) + 1  # compacted entries are always applied
+    index = max(log.applied, log.first_index() - 1) + 1  # compacted entries count as applied
     while index <= log.committed:
         entries = log.read(index, log.committed + 1, _SCAN_BYTES)
         if any(entry[2] != EntryType.NORMAL for entry in entries):

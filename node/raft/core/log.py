@@ -82,7 +82,7 @@ class RaftLog:
         return limited(entries + unstable.entries[: high - offset], max_bytes)
 
     def append(self, entries: list[Entry]) -> None:
-        """Appends entries, replacing any uncommitted suffix from the first one's index."""
+        """Appends entries, replacing any suffix from the first one's index, which must not be committed."""
         assert entries[0][1] > self.committed, f"entry {entries[0][1]} is behind commit index {self.committed}"
         self.unstable.append(entries)
 

@@ -132,16 +132,21 @@ class Snapshot:
 class Message:
     """A Raft message. Unused fields keep their defaults. Receivers must not modify it.
 
-    | type | fields beside to, sender, term | |---|---| | PROP | entries (term and index still 0); no term | | APP |
-    log_term, index: the entry before `entries`; entries; commit; context `QUIET`: respond only to reject | | APP_RESP |
-    index: matched up to here; or reject, index: of the rejected APP, reject_hint and log_term: retry here | | VOTE,
-    PRE_VOTE | log_term, index: the candidate's last entry; context `TRANSFER`: a leadership transfer | | VOTE_RESP,
-    PRE_VOTE_RESP | reject | | SNAP | snapshot | | HEARTBEAT, HEARTBEAT_RESP | commit; context: of the last read that
-    waits for a quorum | | TRANSFER_LEADER | sender: the transferee | | READ_INDEX | entries: one whose data is the
-    context; no term; log_term: the requester's term, or 0 | | READ_INDEX_RESP | index, entries: as in the request | |
-    STORAGE_APPEND | entries, snapshot; term, vote, commit: the hard state, all 0 for none; responses | |
-    STORAGE_APPEND_RESP | log_term, index: stable up to here; snapshot: installed | | STORAGE_APPLY, STORAGE_APPLY_RESP
-    | entries; responses |
+    | type | fields beside to, sender, term |
+    |---|---|
+    | PROP | entries (term and index still 0); no term |
+    | APP | log_term, index: the entry before `entries`; entries; commit; context `QUIET`: respond only to reject |
+    | APP_RESP | index: matched up to here; or reject, index: of the rejected APP, reject_hint and log_term: try here |
+    | VOTE, PRE_VOTE | log_term, index: the candidate's last entry; context `TRANSFER`: a leadership transfer |
+    | VOTE_RESP, PRE_VOTE_RESP | reject |
+    | SNAP | snapshot |
+    | HEARTBEAT, HEARTBEAT_RESP | commit; context: of the last read that waits for a quorum |
+    | TRANSFER_LEADER | sender: the transferee |
+    | READ_INDEX | entries: one whose data is the context; no term; log_term: the requester's term, or 0 |
+    | READ_INDEX_RESP | index, entries: as in the request |
+    | STORAGE_APPEND | entries, snapshot; term, vote, commit: the hard state, all 0 for none; responses |
+    | STORAGE_APPEND_RESP | log_term, index: stable up to here; snapshot: installed |
+    | STORAGE_APPLY, STORAGE_APPLY_RESP | entries; responses |
     """
 
     type: MessageType

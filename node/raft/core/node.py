@@ -211,7 +211,7 @@ class RawNode:
             raft.lead = NOBODY
 
     def read_index(self, context: bytes) -> None:
-        """Requests a read index. A ReadState with this unique context follows, unless the request is lost."""
+        """Requests a read index. A ReadState with `context` follows unless it is lost. Never reuse a context."""
         raft = self._raft
         request: list[Entry] = [(0, 0, EntryType.NORMAL, context)]
         if raft.config.thrifty_reads and raft.lead not in (NOBODY, raft.id):

@@ -59,7 +59,7 @@ class Inflights:
 class Progress:
     """The leader's replication state for one member.
 
-    `match`: the highest index known to be replicated. `next`: the next index to send, always above `match`.
+    `match`: its log is known to equal the leader's up to here. `next`: the next index to send, always above `match`.
     `sent_commit`: the highest commit index sent. `recent_active`: it responded since the last quorum check. `paused`:
     send nothing until an append or heartbeat response arrives.
     """
@@ -88,7 +88,7 @@ class Progress:
         self.is_learner = is_learner
 
     def copy(self) -> "Progress":
-        """A copy with the same in-flight window, for a configuration change that may be rejected."""
+        """A copy that shares the in-flight window, for a configuration change that may be rejected."""
         copy = Progress(
             self.match, self.next, self.inflights, is_learner=self.is_learner, recent_active=self.recent_active
         )

@@ -8,7 +8,7 @@ from kvorum.node.raft.core.messages import Message
 
 @dataclass(slots=True)
 class PendingRead:
-    """A read that arrived at commit index `index`, and its acknowledgements."""
+    """A read that arrived at commit index `index`, and the members that have confirmed the leader since."""
 
     request: Message
     index: int

@@ -37,7 +37,7 @@ class Storage(Protocol):
     def snapshot(self) -> Snapshot | None:
         """A snapshot for a follower that needs entries before first_index; None if temporarily unavailable.
 
-        It must be recent: a follower rejects a snapshot whose configuration does not include it.
+        It must have the latest applied configuration: a follower rejects a snapshot that does not list it.
         """
         ...
 

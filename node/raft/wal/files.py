@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class File(Protocol):
-    """An open file. Two threads may call different methods concurrently."""
+    """An open file. Two threads may call it concurrently."""
 
     def size(self) -> int:
         """The length in bytes."""

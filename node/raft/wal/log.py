@@ -366,8 +366,8 @@ class WriteAheadLog:
     def release(self, index: int, max_segments: int) -> list[str]:
         """Releases the oldest segments that hold only entries up to `index`.
 
-        Retains at least `max_segments` (`--max-wals`; 0 retains all). Does nothing until a synced snapshot covers
-        `index`. Returns the names; `remove_released` deletes the files.
+        Retains at least `max_segments` (`--max-wals`; 0 retains all). The snapshot must cover `index`; nothing is
+        released until its record is synced. Returns the names; `remove_released` deletes the files.
         """
         assert index <= self.snapshot.index
         names: list[str] = []

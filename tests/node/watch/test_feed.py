@@ -178,5 +178,5 @@ def test_another_error_is_not_hidden(store: Store) -> None:
 def test_asks_are_bounded(feed: EventFeed) -> None:
     ask_marker(feed, 1)
     ask_marker(feed, 2)
-    with pytest.raises(AssertionError, match="too many asks"):
+    with pytest.raises(AssertionError, match="too many requests in flight"):
         ask_marker(feed, 3)
