@@ -50,7 +50,7 @@ def span(
     """
     given = (key is not None) + (prefix is not None) + (start is not None or end is not None)
     if given != 1:
-        raise TypeError("give a key, or prefix=, or start= and end=")
+        raise TypeError("specify a key, or prefix=, or start= and end=")
     if key is not None:
         return to_bytes(key), b""
     if prefix is not None:

@@ -195,7 +195,7 @@ class ClientConnection(Connection):
             if self.last_received > self._pinged_at:
                 self._pinged_at = None
             elif now - self._pinged_at > self.client_limits.keepalive_timeout_s:
-                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping not answered"))
+                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping timed out"))
         elif now - self.last_received > self._keepalive_interval_s and (
             self.streams or self.client_limits.keepalive_without_streams
         ):

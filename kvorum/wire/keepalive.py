@@ -82,7 +82,7 @@ class KeepaliveConnection(Connection):
             if self.last_received > self._pinged_at:
                 self._pinged_at = None
             elif now - self._pinged_at > limits.keepalive_timeout_s:
-                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping not answered"))
+                self._fail(ProtocolViolation(ErrorCode.NO_ERROR, "keepalive ping timed out"))
         elif now - self.last_received > limits.keepalive_interval_s:
             self._pinged_at = now
             self.out.append(frames.ping(_ALIVE_PING, ack=False))

@@ -22,7 +22,7 @@ class CancelReason(Enum):
     DEADLINE = "deadline exceeded"
     LOST = "connection lost"
     FAULT = "a message that cannot be read"
-    OVERFLOW = "the client does not read what is sent"
+    OVERFLOW = "the client is not reading responses"
 
 
 class StreamHandler(Protocol):

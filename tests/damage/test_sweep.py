@@ -20,7 +20,7 @@ from kvorum.errors import ApiError, Code
 from kvorum.node.apply.snapshots.etcd_export import buckets
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.urls import parse_urls
-from kvorum.utl.files import told
+from kvorum.utl.files import file_errors
 from kvorum.utl.new_member import NewMember
 from kvorum.utl.restore_store import Source, restore_store
 from kvorum.utl.stopped_member import read_store
@@ -103,7 +103,7 @@ def routes(api, revision):
 def restored_rows(data_dir):
     urls = parse_urls("http://127.0.0.1:2380")
     target = data_dir.with_name("restored")
-    with told("open"):
+    with file_errors("open"):
         member = NewMember("m", str(target), "", {"m": urls}, "token", urls)
         restore_store(Source(data_dir, "", 5), member, 0, None, Lines().logger)
     with read_store(target / "member" / "db") as store:

@@ -183,11 +183,11 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
 @pytest.mark.parametrize(
     ("plant", "theme", "first"),
     [
-        (acknowledges_before_the_sync, Theme.ANYTHING, 29),
+        (acknowledges_before_the_sync, Theme.ANYTHING, 30),
         (responds_before_the_wal_sync, Theme.POWER, 1),
         (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 6),
         (reads_without_a_read_index, Theme.ANYTHING, 2),
-        (forgets_its_vote, Theme.ELECTIONS, 44),
+        (forgets_its_vote, Theme.ELECTIONS, 47),
         (votes_for_a_shorter_log, Theme.ANYTHING, 5),
         (applies_what_is_not_committed, Theme.ANYTHING, 5),
         (writes_the_cursor_late, Theme.ANYTHING, 1),

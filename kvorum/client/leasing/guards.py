@@ -23,7 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import FROM_KEY, end_of_prefix
 
 REVOKE: Final = b"REVOKE"
-"""The value by which a writer asks the owner of a leasing key to give it up."""
+"""The value that a writer puts into a leasing key to make its owner release it."""
 
 NOT_DONE: Final = frozenset(
     {
@@ -33,7 +33,7 @@ NOT_DONE: Final = frozenset(
 )
 
 MAX_GUARDS: Final = 100
-"""Keys that are guarded one by one. A member takes 128 comparisons; beyond this many their whole range is guarded."""
+"""The most keys that get a guard each; beyond it their whole range is guarded. A member allows 128 comparisons."""
 
 Range = tuple[bytes, bytes]
 """(start, end); no end: one key."""
@@ -57,7 +57,7 @@ class LeasingKeys:
         return end_of_prefix(self.start)
 
     def of(self, key: bytes) -> bytes:
-        """The leasing key of a key, in the namespace both."""
+        """The leasing key of a key. Both include the namespace."""
         return self.start + key[len(self.namespace) :]
 
     def key(self, leasing_key: bytes) -> bytes:
@@ -71,7 +71,7 @@ class LeasingKeys:
         return self.of(start), self.of(end)
 
     def is_one(self, key: bytes) -> bool:
-        """Whether a key is a leasing key itself: those have no others."""
+        """Whether a key is itself a leasing key, which cannot be leased."""
         return key.startswith(self.start)
 
 
@@ -92,8 +92,7 @@ def get(key: bytes, end: bytes = b"") -> RequestOp:
 
 
 def acquire(key: bytes, leasing_key: bytes, lease: int) -> TxnRequest:
-    """Reads the key, and makes the leasing key for `lease` unless there is one, or the key has a lease and may vanish
-    by itself."""
+    """Reads the key, and creates its leasing key unless that exists, or the key has a lease and may expire."""
     return TxnRequest(
         compare=[
             created(leasing_key, Compare.EQUAL, 0),
@@ -105,13 +104,13 @@ def acquire(key: bytes, leasing_key: bytes, lease: int) -> TxnRequest:
 
 
 def ask_for(leasing_key: bytes, revision: int) -> TxnRequest:
-    """Asks the owner of a leasing key created at `revision` to give it up."""
+    """Requests that the owner release the leasing key that was created at `revision`."""
     put = PutRequest(key=leasing_key, value=REVOKE, ignore_lease=True)
     return TxnRequest(compare=[created(leasing_key, Compare.EQUAL, revision)], success=[RequestOp(request_put=put)])
 
 
 def give_up(leasing_keys: Iterable[tuple[bytes, int]]) -> TxnRequest:
-    """Deletes leasing keys, given with the revisions of their creation, if all of them are still the same."""
+    """Deletes leasing keys if all still have the given create revisions."""
     request = TxnRequest()
     for leasing_key, revision in leasing_keys:
         request.compare.append(created(leasing_key, Compare.EQUAL, revision))
@@ -120,7 +119,7 @@ def give_up(leasing_keys: Iterable[tuple[bytes, int]]) -> TxnRequest:
 
 
 def writes(operations: Iterable[RequestOp]) -> Iterator[Range]:
-    """What the operations, nested ones too, may write."""
+    """The ranges that the operations, including nested ones, may write."""
     for operation in operations:
         match operation.WhichOneof("request"):
             case "request_put":
@@ -154,10 +153,9 @@ def guarded(
     leasing: LeasingKeys,
     watched: Iterable[bytes],
 ) -> TxnRequest:
-    """The operation, done if nobody else owns what it writes; else the leasing keys in its way are read.
+    """Executes the operation unless another session owns a key that it writes; otherwise reads those leasing keys.
 
-    `keys` are given with their own leasing key's revision, 0 where it is not owned. The keys `watched` are read after
-    the operation.
+    `keys` have their leasing key's revision, or 0 if they are not owned. The keys in `watched` are read afterwards.
     """
     request = TxnRequest(success=[operation, *[get(key) for key in watched]])
     for key, revision in keys:
@@ -177,13 +175,13 @@ def found(responses: Iterable[ResponseOp]) -> list[KeyValue]:
 
 
 def only(response: ResponseOp) -> KeyValue | None:
-    """What the get of one key has found."""
+    """The result of a single-key get."""
     kvs = response.response_range.kvs
     return kvs[0] if kvs else None
 
 
 def unwrap(reply: TxnResponse) -> PutResponse | DeleteRangeResponse | TxnResponse:
-    """The answer to the operation that was guarded, with the header it has when it is asked for alone."""
+    """The guarded operation's response, with the header that it would have without the guard."""
     response = reply.responses[0]
     inner: PutResponse | DeleteRangeResponse | TxnResponse
     match response.WhichOneof("response"):

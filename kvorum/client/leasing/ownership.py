@@ -25,7 +25,7 @@ MAX_OWNED: Final = 10_000
 """The most owned keys; the least recently read one is released first."""
 
 MAX_REMEMBERED: Final = 10_000
-"""Ends of ownership that are remembered. An acquisition whose answer is older than one forgotten does not count."""
+"""The most remembered releases. An acquisition that is older than a forgotten release is discarded."""
 
 BLOCKED_S: Final = 2.0
 """A key that another writer has revoked is not acquired again for this long, as in etcd."""
@@ -40,7 +40,7 @@ class OwnedKey:
         self.revision = revision
         """Of the leasing key's creation."""
         self.known_at = known_at
-        """The revision of what is known of the key."""
+        """The revision of the cached value."""
         self.reply = reply
         """The RangeResponse to a read of the key."""
         self.writing = 0
@@ -60,7 +60,7 @@ class Ownership:
         self.lease = 0
         """The session's lease; 0: none, and nothing may be owned."""
         self.valid_until = 0.0
-        """Until when the session's lease surely lives."""
+        """Until when the session's lease certainly has not expired."""
         self.hits = 0
 
     def __len__(self) -> int:
@@ -72,7 +72,7 @@ class Ownership:
     # Reads.
 
     def read(self, key: bytes, now: float) -> bytes | None:
-        """The reply to a linearizable read of the key; None when a member must be asked."""
+        """The cached response to a linearizable read of the key; None if the read must go to a member."""
         owned = self._owned.get(key)
         if owned is None or owned.writing or now >= self.valid_until:
             return None
@@ -81,7 +81,7 @@ class Ownership:
         return owned.reply
 
     def begin_acquire(self, key: bytes, now: float) -> bool:
-        """Whether to acquire the key now; then one of the two that follow is to be called."""
+        """Whether to acquire the key now. If so, call `acquired` or `not_acquired` afterwards."""
         if not self.lease or now >= self.valid_until or self._range_writes:
             return False
         if key in self._owned or key in self._acquiring:
@@ -93,13 +93,13 @@ class Ownership:
         return True
 
     def acquired(self, key: bytes, lease: int, header: ResponseHeader, kv: KeyValue | None) -> tuple[bytes, int] | None:
-        """The leasing key was created for `lease` in the transaction with this header, in which the key was read. Some
-        other key that is no longer owned for it, with its leasing key's revision, or None."""
+        """The transaction with this header read the key and created its leasing key for `lease`. Returns the key that
+        was evicted for it, if any, with its leasing key's revision."""
         self._acquiring.discard(key)
         ended = self._ended.get(key)
         revision = header.revision
         if lease != self.lease or revision <= self._forgotten or (ended is not None and revision <= ended[0]):
-            return None  # it has ended again before the answer came
+            return None  # released before the response arrived
         self._owned[key] = OwnedKey(revision, revision, reply_of(header, kv))
         if len(self._owned) <= MAX_OWNED:
             return None
@@ -107,7 +107,7 @@ class Ownership:
         return oldest, owned.revision
 
     def not_acquired(self, key: bytes) -> None:
-        """It was not, or that is not known."""
+        """The acquisition failed, or its outcome is unknown."""
         self._acquiring.discard(key)
 
     # The owner's writes.
@@ -118,27 +118,27 @@ class Ownership:
         return 0 if owned is None else owned.revision
 
     def begin_write(self, keys: Iterable[bytes]) -> None:
-        """Writes to these keys, all owned, leave."""
+        """Writes to these owned keys are being sent."""
         for key in keys:
             self._owned[key].writing += 1
 
     def end_write(self, keys: Iterable[tuple[bytes, int]]) -> None:
-        """They have ended: (key, its leasing key's revision as it was then)."""
+        """Those writes have completed. Each key has the revision that its leasing key had at the start."""
         for key, revision in keys:
             owned = self._owned.get(key)
             if owned is not None and owned.revision == revision:
                 owned.writing -= 1
 
     def wrote(self, key: bytes, revision: int, header: ResponseHeader, kv: KeyValue | None) -> None:
-        """A write left the key as this. Not to be called for one whose leasing key is another than at its beginning."""
+        """Cache the result of a write. The leasing key must not have changed since the write started."""
         owned = self._owned.get(key)
         if owned is not None and owned.revision == revision and header.revision > owned.known_at:
             owned.known_at = header.revision
             owned.reply = reply_of(header, kv)
 
     def begin_range_write(self, start: bytes, end: bytes) -> list[tuple[bytes, int]]:
-        """A write to a whole range leaves: nothing is acquired until it ends. The keys in it that were owned, and are
-        no longer, with the revisions of their leasing keys, which are to be deleted."""
+        """A range write is being sent, and blocks acquisitions. Returns the keys that it releases, with the revisions
+        of their leasing keys, which the caller must delete."""
         self._range_writes += 1
         given_up = [(key, owned.revision) for key, owned in self._owned.items() if covers(start, end, key)]
         for key, _ in given_up:
@@ -146,10 +146,10 @@ class Ownership:
         return given_up
 
     def end_range_write(self) -> None:
-        """It has ended."""
+        """The range write has completed."""
         self._range_writes -= 1
 
-    # Ends.
+    # Releases.
 
     def end(self, key: bytes, revision: int, until: float = 0.0) -> bool:
         """Ownership that began before `revision` has ended, and the key is not acquired until that time. Whether it was

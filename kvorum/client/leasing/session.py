@@ -152,7 +152,7 @@ class LeasingSession:
         reply = LeaseKeepAliveResponse.FromString(message)
         asked_at, self._asked_at = self._asked_at, None
         if reply.TTL <= 0 or asked_at is None:
-            self._lost("the lease is gone")
+            self._lost("the lease expired or was revoked")
         else:
             self._ownership.valid_until = asked_at + reply.TTL * MARGIN
 
@@ -173,7 +173,7 @@ class LeasingSession:
     def ended(self, number: int, text: str) -> None:
         """A stream of session `number` has ended."""
         if number == self._number:
-            self._lost(text or "the stream ended")
+            self._lost(text or "the stream closed")
 
     def _lost(self, reason: str) -> None:
         """The session is over: another begins."""
@@ -201,7 +201,7 @@ class LeasingSession:
         return lease
 
     def _revoke(self, lease: int, done: UnaryDone, timeout_s: float) -> None:
-        """When this does not arrive the lease ends by itself."""
+        """If the revoke fails, the lease expires."""
         self._upstream.call(LEASE_REVOKE, LeaseRevokeRequest(ID=lease).SerializeToString(), done, (), timeout_s)
         self._upstream.flush()
 

@@ -31,13 +31,13 @@ from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.wire.log import Log
 
 ASK_AGAIN_S: Final = 1.0
-"""A writer that waits for an owner asks again after this."""
+"""A waiting writer repeats its revoke at this interval."""
 
 PATIENCE_S: Final = 90.0
 """How long a write without a deadline waits for an owner: longer than any session's TTL, which is a minute in etcd."""
 
 MAX_WAITING: Final = 10_000
-"""Writes that wait for owners; beyond it one fails at once."""
+"""The most writes that wait for owners; further ones fail immediately."""
 
 GIVE_UP_AGAIN_S: Final = 0.5
 """The deletion of a leasing key that failed is repeated after this."""
@@ -46,8 +46,7 @@ MAX_GIVEN_UP: Final = 100
 """Leasing keys deleted in one transaction, of which a member takes 128 operations."""
 
 _WHO: Final = frozenset((b"token", b"authorization", b"hasleader"))
-"""Callers that show one of these are answered by members: whether they may read, and whether there is a leader, is
-known there."""
+"""Calls with these headers go to a member, which checks permissions and leadership."""
 
 
 class LeasingTransport:
@@ -75,7 +74,7 @@ class LeasingTransport:
         )
 
     def start(self) -> None:
-        """Begins the session. Until then, and between sessions, nothing is owned, and all else goes on."""
+        """Starts the session. Without one, no key is owned, and calls go to the members."""
         self._session.start()
 
     def stop(self, done: Callable[[], None]) -> None:
@@ -153,7 +152,7 @@ class LeasingTransport:
     ) -> None:
         ownership = self.ownership
         if code:
-            # The session may be over, or the leasing keys not be the caller's to write: the read is one all the same.
+            # The session may be lost, or the caller may lack permission on the leasing keys: send a plain read.
             ownership.not_acquired(key)
             self.upstream.call(RANGE, message, done, fields, timeout_s)
             return
@@ -166,7 +165,7 @@ class LeasingTransport:
             ownership.not_acquired(key)
         done(0, "", reply_of(answer.header, kv))
 
-    # What is given up.
+    # Releases.
 
     def give_up(self, keys: Iterable[tuple[bytes, int]]) -> None:
         """Deletes the leasing keys of keys that are no longer owned, as long as this session lasts. Each is given with
@@ -184,7 +183,7 @@ class LeasingTransport:
             if code:
                 self.call_later(GIVE_UP_AGAIN_S, partial(self._delete, lease, leasing_keys))
             elif len(leasing_keys) > 1 and not answer.succeeded:
-                for leasing_key in leasing_keys:  # one is gone, or another's, by now
+                for leasing_key in leasing_keys:  # one was deleted, or has another owner now
                     self._delete(lease, [leasing_key])
 
         request = guards.give_up(leasing_keys).SerializeToString()
@@ -202,7 +201,7 @@ class LeasingTransport:
         elif kv.lease != ownership.lease:
             ownership.end(key, kv.mod_revision)
         elif kv.value == REVOKE:
-            # Also when it is not known here to be owned: the answer to the acquisition may be under way.
+            # Even if the key is not owned yet: the acquisition's response may be in flight.
             ownership.end(key, kv.mod_revision, self.now() + BLOCKED_S)
             self.give_up([(key, kv.create_revision)])
 
@@ -269,21 +268,21 @@ class _Write:
         for (key, revision), response in zip(own, answer.responses[1:], strict=True):
             kv = guards.only(response)
             if kv is not None and kv.lease:
-                self._lose([(key, revision)])  # it may vanish by itself
+                self._lose([(key, revision)])  # its lease may expire
             else:
                 ownership.wrote(key, revision, answer.header, kv)
         ownership.end_write(own)
         self._done(0, "", guards.unwrap(answer).SerializeToString())
 
     def _lose(self, own: list[tuple[bytes, int]]) -> None:
-        """Gives up keys whose state is not known, or cannot be kept."""
+        """Releases keys whose state is unknown or cannot be cached."""
         way = self._way
         lost = [(key, revision) for key, revision in own if way.ownership.end(key, revision + 1)]
         if lost:
             way.give_up(lost)
 
     def _ask_for(self, kvs: list[KeyValue], revision: int) -> None:
-        """Asks the owners of these leasing keys, read at that revision, and waits until all are gone."""
+        """Revokes these leasing keys, read at that revision, and waits until all are deleted."""
         way = self._way
         if way.waiting_writes >= MAX_WAITING:
             self._done(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
@@ -337,7 +336,7 @@ def _ignored(_code: int, _text: str, _reply: bytes) -> None:
 
 
 def _operation(path: str, message: bytes) -> RequestOp | None:
-    """A write as an operation of a transaction; None for what cannot be read, which a member refuses."""
+    """A write as a transaction's operation; None for a malformed one, which a member rejects."""
     try:
         if path == PUT:
             return RequestOp(request_put=PutRequest.FromString(message))

@@ -29,7 +29,7 @@ class Address:
     """Any JSON value that the instance registered."""
 
 
-class Instances(dict[bytes, Address]):
+class Instances(dict[Any, Address]):  # with bytes, type checkers would reject `"a" in instances`
     """A service's instances by name. Lookups accept `str` or `bytes`; iteration yields `bytes`."""
 
     def __getitem__(self, name: Text) -> Address:

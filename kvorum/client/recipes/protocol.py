@@ -129,9 +129,9 @@ def acquire(name: bytes, lease: int, value: bytes = b"") -> Steps[QueueEntry]:
 
 
 def acquire_shared(name: bytes, lease: int, stamp: int, *, write: bool) -> Steps[QueueEntry]:
-    """The same for a read-write lock: readers wait for the writers who came before them, writers for everybody.
+    """The same for a read-write lock: readers wait for earlier writers, and writers for all earlier callers.
 
-    `stamp` is the time in nanoseconds since 1970, by which these keys are named.
+    `stamp` is the Unix time in nanoseconds, which names these keys.
     """
     prefix = name + b"/"
     while True:
@@ -267,10 +267,10 @@ def _enter(name: bytes, lease: int, value: bytes) -> Steps[QueueEntry]:
 
 
 def _wait(place: QueueEntry, lost: Status, among: bytes | None = None) -> Steps[ResponseHeader]:
-    """Returns when all who came before have left, or those with the prefix `among`; raises `lost` when the caller's own
-    key is gone.
+    """Waits until all earlier entries, or those with the prefix `among`, are deleted. Raises `lost` if the caller's key
+    is.
 
-    Each caller watches only the one before it, so that a release wakes one of them (LE4).
+    Each caller watches only its predecessor, so that a release wakes one waiter (LE4).
     """
     prefix = place.prefix if among is None else among
     before = RangeRequest(
@@ -320,7 +320,7 @@ def _oldest(prefix: bytes) -> RangeRequest:
 
 
 def _if_still(key: bytes, revision: int, operation: RequestOp) -> TxnRequest:
-    """The operation, if the key is the one that was created at that revision: a lease may have made it anew since."""
+    """The operation, guarded by the key's create revision: the same lease may have recreated the key."""
     still = Compare(key=key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=revision)
     return TxnRequest(compare=[still], success=[operation])
 

@@ -38,7 +38,7 @@ class AsyncAttempt:
         self._core = core
         self._level = level
         self._known = known
-        """What the store has, as far as it was read: by the last attempt, at `revision`."""
+        """The stored keys that the last attempt read, at `revision`."""
         self._read: dict[bytes, KeyValue | None] = {}
         self._writes: dict[bytes, Put | Delete] = {}
         self._revision = revision
@@ -143,7 +143,7 @@ class Attempts:
         return False
 
     def forget(self) -> None:
-        """The revision that it reads at was compacted: the next run reads everything anew."""
+        """The read revision was compacted, so the next attempt reads all keys again."""
         self._known, self._revision = {}, 0
 
 

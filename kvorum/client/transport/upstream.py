@@ -183,8 +183,8 @@ class Upstream:
 
     @property
     def serving(self) -> bool:
-        """Whether nothing speaks against the endpoint in use. One that was lost and is connected again is as good as
-        new: where there is no other, it is not probed."""
+        """Whether the current endpoint has no known problem. One that has reconnected counts as healthy, since a single
+        endpoint is not probed."""
         return self.endpoints.serving or (
             self.connected and self.endpoints.health(self.endpoints.current) is Health.DOWN
         )

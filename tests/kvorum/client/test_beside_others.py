@@ -54,7 +54,8 @@ def test_another_client_has_messages_of_the_same_names(code):
 def test_every_name_that_users_import_is_there():
     import kvorum
 
-    names = [name for home in kvorum._HOMES.values() for name in home]
+    names = [name for names in kvorum._MODULES.values() for name in names.split()]
+    assert {*names, "API_VERSION"} == set(kvorum.__all__)
     assert len(set(names)) == len(names)
     assert all(getattr(kvorum, name).__name__ == name for name in names)
     assert set(names) <= set(dir(kvorum))

@@ -51,7 +51,7 @@ def test_a_line_is_one_json_object_with_the_fixed_keys_first(zone: pytest.Monkey
     assert list(book.last) == ["level", "ts", "caller", "msg", "member-id", "count", "names"]
     assert (book.last["level"], book.last["msg"]) == ("info", "hello")
     assert book.last["ts"] == "2023-11-14T22:13:20.123456Z"
-    assert re.fullmatch(r"kvorum/test_log\.py:\d+", str(book.last["caller"]))
+    assert re.fullmatch(r"telemetry/test_log\.py:\d+", str(book.last["caller"]))
 
 
 def test_a_zone_that_is_not_utc_is_written_as_its_offset(zone: pytest.MonkeyPatch) -> None:

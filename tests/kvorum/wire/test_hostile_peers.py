@@ -409,5 +409,5 @@ def test_the_server_pings_after_silence_and_gives_up() -> None:
     peer.core.tick(peer.now + 122)
     answer = peer.taken()
     assert [frame.kind for frame in answer] == [frames.PING, frames.GOAWAY]
-    assert goaway(answer)[1] == "keepalive ping not answered"
+    assert goaway(answer)[1] == "keepalive ping timed out"
     assert not peer.core.streams
