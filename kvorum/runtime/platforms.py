@@ -156,8 +156,9 @@ def signal_process_group(pid: int, number: int | None = None) -> None:
     import subprocess
 
     if sys.platform == "win32":
-        # It fails if the process has already exited.
-        subprocess.run(["taskkill", "/F", "/T", "/PID", str(pid)], capture_output=True, check=False)
+        if subprocess.run(["taskkill", "/F", "/T", "/PID", str(pid)], capture_output=True, check=False).returncode:
+            with suppress(OSError):  # it has already exited
+                os.kill(pid, signal.SIGTERM)
     else:
         # macOS reports EPERM for a group of zombies.
         with suppress(ProcessLookupError, *([] if is_linux() else [PermissionError])):
