@@ -8,6 +8,7 @@ import importlib
 import sys
 from typing import Final, NoReturn
 
+from kvorum.runtime.lazy_imports import defer_unused_imports
 from kvorum.runtime.platforms import exit_unless_linux
 
 COMMANDS: Final = {
@@ -20,6 +21,7 @@ COMMANDS: Final = {
 def main() -> NoReturn:
     """Run what the process's arguments ask for, and end as it ends."""
     exit_unless_linux()
+    defer_unused_imports()
     module = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     if module is not None:
         importlib.import_module(module).main(sys.argv[2:])

@@ -6,8 +6,9 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.quoting import quoted
 
-_SPLIT: Final = re.compile(r"(?:([A-Za-z][A-Za-z0-9+.\-]*):)?(?://([^/?#]*))?([^?#]*)(.*)", re.DOTALL)
-_PORT: Final = re.compile(r"(?::[0-9]*)?")
+# Compiled on first use: the client imports this module, but needs neither pattern.
+_SPLIT: Final = r"(?s)(?:([A-Za-z][A-Za-z0-9+.\-]*):)?(?://([^/?#]*))?([^?#]*)(.*)"
+_PORT: Final = r"(?::[0-9]*)?"
 
 quote: Final = quoted
 
@@ -80,7 +81,7 @@ def ip_text(host: str) -> str | None:
 def parse_url(text: str) -> Url:
     """Parse a listen or advertise URL. Raises ValueError with etcd's message (S22)."""
     text = text.strip()
-    match = _SPLIT.fullmatch(text)
+    match = re.fullmatch(_SPLIT, text)
     assert match is not None, "every part of the pattern is optional"
     scheme, host, path, _ = match.groups()
     if any(ord(char) < 0x20 or ord(char) == 0x7F for char in text):
@@ -95,7 +96,7 @@ def parse_url(text: str) -> Url:
         raise ValueError(f'parse {quote(text)}: invalid character " " in host name')
     _, bracket, after = host.rpartition("]")
     port = after if bracket else host[host.rfind(":") :] if ":" in host else ""
-    if _PORT.fullmatch(port) is None:
+    if re.fullmatch(_PORT, port) is None:
         raise ValueError(f"parse {quote(text)}: invalid port {quote(port)} after host")
     scheme = (scheme or "").lower()
     if scheme in ("http", "https"):

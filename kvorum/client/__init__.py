@@ -2,7 +2,6 @@
 
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any, Final
 
@@ -31,11 +30,15 @@ _ALIASES: Final = {
 class _AliasImporter:
     """Imports an old module path as the same object as its successor, so that classes stay identical."""
 
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        loader: Any = self  # importlib.abc.Loader is slow to import
-        return ModuleSpec(name, loader) if name in _ALIASES else None
+    def find_spec(self, name: str, path: object, target: object = None) -> Any:
+        if name not in _ALIASES:
+            return None
+        from importlib.machinery import ModuleSpec
 
-    def create_module(self, spec: ModuleSpec) -> None:
+        loader: Any = self  # importlib.abc.Loader is slow to import
+        return ModuleSpec(name, loader)
+
+    def create_module(self, spec: object) -> None:
         """The default module will do: `exec_module` replaces it."""
 
     def exec_module(self, module: ModuleType) -> None:

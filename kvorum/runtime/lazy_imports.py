@@ -1,6 +1,6 @@
 """Defers modules that our dependencies import but rarely use, to shorten start-up (measured in docs/speed.md).
 
-It puts placeholders into `sys.modules`, so only kvorumctl uses it, never the library.
+It puts placeholders into `sys.modules`, so only kvorum's commands use it, never the library.
 """
 
 from __future__ import annotations

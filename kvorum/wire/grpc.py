@@ -1,6 +1,5 @@
 """gRPC over HTTP/2: messages, statuses, timeouts and metadata (grpc/grpc, doc/PROTOCOL-HTTP2.md)."""
 
-import base64
 import binascii
 import zlib
 from collections.abc import Callable, Iterable, Mapping
@@ -229,7 +228,7 @@ def decode_metadata(fields: Iterable[hpack.Field]) -> Metadata:
 
 def _decode_bin(text: bytes) -> bytes:
     text = text.strip().rstrip(b"=")
-    return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
+    return binascii.a2b_base64(text + b"=" * (-len(text) % 4), strict_mode=True)
 
 
 def encode_metadata(metadata: Mapping[str, str | bytes | Iterable[str | bytes]]) -> list[hpack.Field]:
@@ -245,7 +244,7 @@ def encode_metadata(metadata: Mapping[str, str | bytes | Iterable[str | bytes]])
         for value in (given,) if isinstance(given, (str, bytes)) else given:
             raw = value if isinstance(value, bytes) else value.encode("utf-8", "surrogateescape")
             if raw_name.endswith(b"-bin"):
-                raw = base64.b64encode(raw).rstrip(b"=")
+                raw = binascii.b2a_base64(raw, newline=False).rstrip(b"=")
             elif b"\0" in raw or b"\r" in raw or b"\n" in raw or raw != raw.strip():
                 raise ValueError(f"metadata value of {name!r}")
             fields.append((raw_name, raw))
