@@ -91,7 +91,7 @@ def told(took: dict[str, list[float]]) -> str:
     """Formats the median, p99 and maximum."""
     parts = []
     for name, all_ms in took.items():
-        p99 = statistics.quantiles(all_ms, n=100)[98]
+        p99 = statistics.quantiles(all_ms, n=100, method="inclusive")[98]
         parts.append(f"{name} {statistics.median(all_ms):.2f}/{p99:.1f}/{max(all_ms):.1f} ms")
     return ", ".join(parts)
 

@@ -84,7 +84,7 @@ def pace(connection: Connection, messages: Iterator[bytes], rate: int, is_over: 
 
 def figures(waits: list[float]) -> str:
     """Formats the median, p99 and maximum."""
-    shown = {"p50": median(waits), "p99": quantiles(waits, n=100)[98], "max": max(waits)}
+    shown = {"p50": median(waits), "p99": quantiles(waits, n=100, method="inclusive")[98], "max": max(waits)}
     return "  ".join(f"{name} {wait_s * 1e3:6.1f} ms" for name, wait_s in shown.items())
 
 
