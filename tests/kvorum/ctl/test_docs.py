@@ -57,7 +57,7 @@ def test_the_variables(tmp_path):
         server.start()
         replaced = {
             "https://10.0.0.10:2379,https://10.0.0.11:2379": url,
-            "/etc/kvorum/ca.pem": str(authority.file),
+            "/etc/kvorum/pki/ca.pem": str(authority.file),
         }
         shell = Shell(server, tmp_path, replaced)
         settings = "".join(re.findall("export .*\n", script))
