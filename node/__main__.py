@@ -157,13 +157,13 @@ def _discover(config: Config, log: Logger) -> Members:
     )
 
 
-def _ask(config: Config, log: Logger, urls: Sequence[str], patience: RemoteOptions) -> RemoteCluster | None:
+def _ask(config: Config, log: Logger, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:
     if not urls:
         return None
     from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
     try:
-        return remote_http.ask(urls, config.peer_tls, patience.timeout_s, log, patience.silence)
+        return remote_http.ask(urls, config.peer_tls, options.timeout_s, log, options.silence)
     except OSError as error:
         raise StartFailed(f"cannot load the peer TLS files: {error}") from None
 

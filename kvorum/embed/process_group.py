@@ -60,9 +60,9 @@ class ProcessGroup:
     def pids(self) -> list[int]:
         """The processes that are still running, without the shell."""
         found = []
-        for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):  # noqa: PTH208
+        for pid in [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()]:
             with suppress(OSError):  # it has just exited, or belongs to another user
-                if pid != self._watchdog.pid == os.getpgid(pid):
+                if pid != self._watchdog.pid and os.getpgid(pid) == self._watchdog.pid:
                     # In a container without an init, orphans stay zombies. A zombie's other threads may hold files.
                     status = Path(f"/proc/{pid}/status").read_bytes()
                     if b"State:\tZ" not in status or b"Threads:\t1\n" not in status:

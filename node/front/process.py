@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kvorum import API_VERSION, errors, methods
 from kvorum.json.gateway import JsonGateway
+from kvorum.methods import KEEP_ALIVE, RANGE_STREAM, SNAPSHOT, WATCH
 from kvorum.node.config import AuthTokens, MetricsDetail, TokenKind
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
@@ -146,10 +147,10 @@ class FrontProcess:
             unary = self._handling_times.timed(unary)
         self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
-            "/etcdserverpb.Watch/Watch": self.watches.open,
-            "/etcdserverpb.KV/RangeStream": kv.range_stream(member),
-            "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive(member),
-            "/etcdserverpb.Maintenance/Snapshot": self._snapshots.open,
+            WATCH: self.watches.open,
+            RANGE_STREAM: kv.range_stream(member),
+            KEEP_ALIVE: lease.keep_alive(member),
+            SNAPSHOT: self._snapshots.open,
             methods.OBSERVE: locks.observe,
             health.WATCH: health.watch(member, self._health),
         }

@@ -193,6 +193,6 @@ class Raft:
         # The unapplied entries may contain a change; waiting for all of them is simpler than scanning.
         self.pending_conf_index = self.raft_log.last_index()
 
-    def respond(self, type_: MessageType, to: int, term: int, *, index: int = 0, reject: bool = False) -> None:
+    def respond(self, type_: MessageType, to: int, term: int, *, index: int = 0) -> None:
         """Queues a vote or acknowledgement, to be sent once the state that it promises is durable."""
-        self.messages_after_append.append(Message(type_, to, self.id, term, index=index, reject=reject))
+        self.messages_after_append.append(Message(type_, to, self.id, term, index=index))

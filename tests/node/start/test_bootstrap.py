@@ -62,8 +62,8 @@ class Place:
     def stored(self) -> MemberIdentity | None:
         return read_identity(str(self.data_dir))
 
-    def _ask(self, urls: Sequence[str], patience: RemoteOptions) -> RemoteCluster | None:
-        self.asked.append((list(urls), patience))
+    def _ask(self, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:
+        self.asked.append((list(urls), options))
         return self.remote
 
     def _discover(self) -> dict[str, tuple[Url, ...]]:
