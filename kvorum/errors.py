@@ -148,6 +148,16 @@ NO_INFLIGHT_DOWNGRADE: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: no 
 CANCELED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "etcdserver: context deadline exceeded")
 
+# kvorum's own errors.
+IS_REPLICA: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is a replica")
+IS_FROZEN: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is frozen for a cutover")
+IS_RETIRED: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is retired")
+NOT_ACTIVE: Final = frozenset({IS_REPLICA, IS_FROZEN, IS_RETIRED})
+"""The request had no effect, so even a write can be retried at the active copy."""
+ENTRY_CHANGED: Final = Status(Code.ABORTED, "kvorum: the catalog entry has changed")
+OUT_OF_SEQUENCE: Final = Status(Code.ABORTED, "kvorum: the changes do not continue where the replica is")
+DIVERGED: Final = Status(Code.DATA_LOSS, "kvorum: the changes do not match the replica's keys")
+
 
 def unmarshal_error(error: Exception) -> Status:
     """What a message that is no protobuf is answered with (G8)."""

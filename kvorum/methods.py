@@ -86,3 +86,10 @@ HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 
 PERMISSION_CHANGES: Final = [path for path in UNARY if ".Auth/" in path and path not in IDEMPOTENT]
 """RPCs that can change a user's access to keys."""
+
+# kvorum's operator service is not in the table: it has no JSON routes, and proxies do not forward it.
+OPERATOR_DESCRIBE: Final = "/kvorum.Operator/Describe"
+OPERATOR_CHANGE: Final = "/kvorum.Operator/Change"
+OPERATOR_REPLICATE: Final = "/kvorum.Operator/Replicate"
+OPERATOR_WATCH: Final = "/kvorum.Operator/Watch"
+OPERATOR_HASH_KV: Final = "/kvorum.Operator/HashKV"

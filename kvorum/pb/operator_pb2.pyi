@@ -1,0 +1,223 @@
+from kvorum.pb import auth_pb2 as _auth_pb2
+from kvorum.pb import mvcc_pb2 as _mvcc_pb2
+from kvorum.pb import rpc_pb2 as _rpc_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class CatalogEntry(_message.Message):
+    __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress")
+    class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        ACTIVE: _ClassVar[CatalogEntry.State]
+        REPLICA: _ClassVar[CatalogEntry.State]
+        FROZEN: _ClassVar[CatalogEntry.State]
+        RETIRED: _ClassVar[CatalogEntry.State]
+    ACTIVE: CatalogEntry.State
+    REPLICA: CatalogEntry.State
+    FROZEN: CatalogEntry.State
+    RETIRED: CatalogEntry.State
+    ID_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REPLICATOR_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    lineage: int
+    state: CatalogEntry.State
+    epoch: int
+    version: int
+    attempt: Attempt
+    replicator: str
+    progress: Progress
+    def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ...) -> None: ...
+
+class Attempt(_message.Message):
+    __slots__ = ("id", "phase", "source_cluster_id", "source_id", "source_version", "target_id", "source_endpoints")
+    class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[Attempt.Phase]
+        OPEN: _ClassVar[Attempt.Phase]
+        SEALED: _ClassVar[Attempt.Phase]
+        ABORTED: _ClassVar[Attempt.Phase]
+        PROMOTED: _ClassVar[Attempt.Phase]
+    NONE: Attempt.Phase
+    OPEN: Attempt.Phase
+    SEALED: Attempt.Phase
+    ABORTED: Attempt.Phase
+    PROMOTED: Attempt.Phase
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_VERSION_FIELD_NUMBER: _ClassVar[int]
+    TARGET_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    phase: Attempt.Phase
+    source_cluster_id: int
+    source_id: int
+    source_version: int
+    target_id: int
+    source_endpoints: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, id: _Optional[int] = ..., phase: _Optional[_Union[Attempt.Phase, str]] = ..., source_cluster_id: _Optional[int] = ..., source_id: _Optional[int] = ..., source_version: _Optional[int] = ..., target_id: _Optional[int] = ..., source_endpoints: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class Progress(_message.Message):
+    __slots__ = ("reported_ms", "source_revision", "caught_up_ms", "verified_ms", "verified_revision", "verified_compact_revision", "verified_hash", "error", "source_cluster_id")
+    REPORTED_MS_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    CAUGHT_UP_MS_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_MS_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_HASH_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    reported_ms: int
+    source_revision: int
+    caught_up_ms: int
+    verified_ms: int
+    verified_revision: int
+    verified_compact_revision: int
+    verified_hash: int
+    error: str
+    source_cluster_id: int
+    def __init__(self, reported_ms: _Optional[int] = ..., source_revision: _Optional[int] = ..., caught_up_ms: _Optional[int] = ..., verified_ms: _Optional[int] = ..., verified_revision: _Optional[int] = ..., verified_compact_revision: _Optional[int] = ..., verified_hash: _Optional[int] = ..., error: _Optional[str] = ..., source_cluster_id: _Optional[int] = ...) -> None: ...
+
+class DescribeRequest(_message.Message):
+    __slots__ = ("leases", "users")
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    leases: bool
+    users: bool
+    def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ...) -> None: ...
+
+class Description(_message.Message):
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    ENTRY_FIELD_NUMBER: _ClassVar[int]
+    COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_COUNT_FIELD_NUMBER: _ClassVar[int]
+    LEASED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    ALARMS_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    entry: CatalogEntry
+    compact_revision: int
+    users: Users
+    leases: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.LeaseGrantRequest]
+    used_bytes: int
+    quota_bytes: int
+    max_request_bytes: int
+    keys: int
+    lease_count: int
+    leased_keys: int
+    alarms: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.AlarmMember]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ...) -> None: ...
+
+class Users(_message.Message):
+    __slots__ = ("revision", "enabled", "users", "roles")
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    enabled: bool
+    users: _containers.RepeatedCompositeFieldContainer[_auth_pb2.User]
+    roles: _containers.RepeatedCompositeFieldContainer[_auth_pb2.Role]
+    def __init__(self, revision: _Optional[int] = ..., enabled: _Optional[bool] = ..., users: _Optional[_Iterable[_Union[_auth_pb2.User, _Mapping[str, object]]]] = ..., roles: _Optional[_Iterable[_Union[_auth_pb2.Role, _Mapping[str, object]]]] = ...) -> None: ...
+
+class ChangeRequest(_message.Message):
+    __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases")
+    class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        INVALID: _ClassVar[ChangeRequest.Action]
+        LINK: _ClassVar[ChangeRequest.Action]
+        CLAIM: _ClassVar[ChangeRequest.Action]
+        OPEN: _ClassVar[ChangeRequest.Action]
+        SEAL: _ClassVar[ChangeRequest.Action]
+        ABORT: _ClassVar[ChangeRequest.Action]
+        PROMOTE: _ClassVar[ChangeRequest.Action]
+        FREEZE: _ClassVar[ChangeRequest.Action]
+        THAW: _ClassVar[ChangeRequest.Action]
+        RETIRE: _ClassVar[ChangeRequest.Action]
+        FORCE: _ClassVar[ChangeRequest.Action]
+    INVALID: ChangeRequest.Action
+    LINK: ChangeRequest.Action
+    CLAIM: ChangeRequest.Action
+    OPEN: ChangeRequest.Action
+    SEAL: ChangeRequest.Action
+    ABORT: ChangeRequest.Action
+    PROMOTE: ChangeRequest.Action
+    FREEZE: ChangeRequest.Action
+    THAW: ChangeRequest.Action
+    RETIRE: ChangeRequest.Action
+    FORCE: ChangeRequest.Action
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    NEW_ID_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    REPLICATOR_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    LEASE_COUNT_FIELD_NUMBER: _ClassVar[int]
+    BUMP_REVISION_FIELD_NUMBER: _ClassVar[int]
+    KEEP_LEASES_FIELD_NUMBER: _ClassVar[int]
+    action: ChangeRequest.Action
+    id: int
+    version: int
+    new_id: int
+    lineage: int
+    epoch: int
+    replicator: str
+    attempt: Attempt
+    revision: int
+    lease_count: int
+    bump_revision: int
+    keep_leases: bool
+    def __init__(self, action: _Optional[_Union[ChangeRequest.Action, str]] = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., new_id: _Optional[int] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., replicator: _Optional[str] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., revision: _Optional[int] = ..., lease_count: _Optional[int] = ..., bump_revision: _Optional[int] = ..., keep_leases: _Optional[bool] = ...) -> None: ...
+
+class ReplicateRequest(_message.Message):
+    __slots__ = ("id", "version", "data", "offset", "total_bytes", "checksum")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUM_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    version: int
+    data: bytes
+    offset: int
+    total_bytes: int
+    checksum: int
+    def __init__(self, id: _Optional[int] = ..., version: _Optional[int] = ..., data: _Optional[bytes] = ..., offset: _Optional[int] = ..., total_bytes: _Optional[int] = ..., checksum: _Optional[int] = ...) -> None: ...
+
+class Changes(_message.Message):
+    __slots__ = ("compact_revision", "leases", "users", "progress", "events")
+    COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    compact_revision: int
+    leases: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.LeaseGrantRequest]
+    users: Users
+    progress: Progress
+    events: _containers.RepeatedCompositeFieldContainer[_mvcc_pb2.Event]
+    def __init__(self, compact_revision: _Optional[int] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., events: _Optional[_Iterable[_Union[_mvcc_pb2.Event, _Mapping[str, object]]]] = ...) -> None: ...

@@ -1,0 +1,141 @@
+"""The states of a keyspace's catalog entry, and the transitions between them.
+
+    REPLICA -- PROMOTE --> ACTIVE -- FREEZE --> FROZEN -- RETIRE --> RETIRED
+                           ACTIVE <-- THAW ---- FROZEN
+
+Each transition is conditional on the entry's version and raises it, so a delayed duplicate has no effect.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvorum import errors
+from kvorum.errors import ApiError, Code, Status
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
+
+ACTIVE: Final = CatalogEntry.ACTIVE
+REPLICA: Final = CatalogEntry.REPLICA
+FROZEN: Final = CatalogEntry.FROZEN
+RETIRED: Final = CatalogEntry.RETIRED
+
+ROW: Final = b"g"
+"""The row of the CatalogEntry; absent while all its fields are zero."""
+
+REJECTIONS: Final[dict[int, Status]] = {
+    REPLICA: errors.IS_REPLICA,
+    FROZEN: errors.IS_FROZEN,
+    RETIRED: errors.IS_RETIRED,
+}
+"""The error for clients in each state but ACTIVE."""
+
+IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
+
+MAX_NUMBER: Final = 1 << 62
+"""Limit on epochs and bumped revisions, which leaves room to count on."""
+
+_FROM: Final = {
+    ChangeRequest.LINK: (ACTIVE,),
+    ChangeRequest.CLAIM: (REPLICA,),
+    ChangeRequest.OPEN: (REPLICA,),
+    ChangeRequest.SEAL: (REPLICA,),
+    ChangeRequest.ABORT: (REPLICA,),
+    ChangeRequest.PROMOTE: (REPLICA,),
+    ChangeRequest.FREEZE: (ACTIVE,),
+    ChangeRequest.THAW: (ACTIVE, FROZEN),
+    ChangeRequest.RETIRE: (ACTIVE, REPLICA, FROZEN, RETIRED),
+    ChangeRequest.FORCE: (REPLICA, FROZEN, RETIRED),
+}
+
+
+def require(condition: object, reason: str) -> None:
+    """Raises FAILED_PRECONDITION with this reason."""
+    if not condition:
+        raise ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: {reason}"))
+
+
+def check_version(entry: CatalogEntry, copy_id: int, version: int) -> None:
+    """Raises ENTRY_CHANGED."""
+    if (copy_id, version) != (entry.id, entry.version):
+        raise ApiError(errors.ENTRY_CHANGED)
+
+
+def transition(before: CatalogEntry, request: ChangeRequest, revision: int, lease_count: int) -> CatalogEntry:
+    """The entry after `request`, for a copy at `revision` that knows the TTL of so many leases. Raises ApiError."""
+    require(request.action in _FROM, f"unknown action {request.action}")
+    check_version(before, request.id, request.version)
+    action = ChangeRequest.Action.Name(request.action).lower()
+    state = CatalogEntry.State.Name(before.state).lower()
+    require(before.state in _FROM[request.action], f'cannot {action} a keyspace in the state "{state}"')
+    require(request.epoch < MAX_NUMBER, "the epoch is too large")
+    entry = _next_version(before)
+    match request.action:
+        case ChangeRequest.LINK:
+            require(not entry.lineage, "the keyspace is already linked")
+            require(request.new_id and request.lineage, "a link requires an ID and a lineage")
+            entry.id, entry.lineage = entry.id or request.new_id, request.lineage
+        case ChangeRequest.CLAIM:
+            require(not request.lineage or entry.lineage in (0, request.lineage), "the source has another lineage")
+            entry.lineage = entry.lineage or request.lineage
+            entry.epoch = max(entry.epoch, request.epoch)
+            entry.replicator = request.replicator
+        case ChangeRequest.OPEN:
+            require(entry.attempt.phase not in IN_PROGRESS, "another cutover is in progress")
+            _open(entry, request)
+        case ChangeRequest.SEAL:
+            require(request.revision == revision, f"the replica is at revision {revision}")
+            require(request.lease_count == lease_count, f"the replica has {lease_count} leases")
+            _advance(entry, request, Attempt.SEALED)
+        case ChangeRequest.ABORT:
+            _advance(entry, request, Attempt.ABORTED)
+        case ChangeRequest.PROMOTE:
+            require(entry.attempt.phase == Attempt.SEALED, "the cutover is not sealed")
+            require(request.revision == revision, f"the replica is at revision {revision}")
+            _advance(entry, request, Attempt.PROMOTED)
+            entry.state = ACTIVE
+            entry.epoch += 1
+        case ChangeRequest.FREEZE:
+            require(entry.lineage, "the keyspace is not linked")
+            _open(entry, request)
+            entry.state = FROZEN
+        case ChangeRequest.THAW if entry.state == FROZEN:
+            _advance(entry, request, Attempt.ABORTED)
+            entry.state = ACTIVE
+        case ChangeRequest.RETIRE:
+            if request.HasField("attempt"):
+                require(entry.state == FROZEN, "the keyspace is not frozen")
+                _advance(entry, request, Attempt.PROMOTED)
+            entry.state = RETIRED
+        case ChangeRequest.FORCE:
+            require(request.epoch > entry.epoch, f"the epoch must be above {entry.epoch}")
+            require(0 < request.bump_revision < MAX_NUMBER - revision, "the revision bump is out of range")
+            require(entry.state == RETIRED or not request.keep_leases, "only a retired keyspace can keep its leases")
+            entry.ClearField("attempt")
+            entry.state, entry.epoch = ACTIVE, request.epoch
+    return entry
+
+
+def retired(before: CatalogEntry) -> CatalogEntry:
+    """The entry after a restore or --force-new-cluster: the data may predate a cutover."""
+    entry = _next_version(before)
+    entry.state = RETIRED
+    return entry
+
+
+def _next_version(before: CatalogEntry) -> CatalogEntry:
+    entry = CatalogEntry()
+    entry.CopyFrom(before)
+    entry.version += 1
+    return entry
+
+
+def _open(entry: CatalogEntry, request: ChangeRequest) -> None:
+    require(request.attempt.id, "an attempt requires an ID")
+    entry.attempt.CopyFrom(request.attempt)
+    entry.attempt.phase = Attempt.OPEN
+
+
+def _advance(entry: CatalogEntry, request: ChangeRequest, phase: Attempt.Phase) -> None:
+    attempt = entry.attempt
+    require(attempt.id == request.attempt.id and attempt.phase in IN_PROGRESS, "this cutover is not in progress")
+    attempt.phase = phase
