@@ -33,7 +33,11 @@ LEASE_CHECKPOINT: Final = Capability("lease-checkpoint", frozenset({Op.LEASE_CHE
 VALUE_POINTERS: Final = Capability("value-pointers", frozenset(), store_format=3)
 """No request needs it: the state machine raises the format when the last member has published it."""
 
-CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS)
+REPLICATION: Final = Capability(
+    "replication", frozenset({Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL}), store_format=4
+)
+
+CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION)
 
 
 class Release(NamedTuple):

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvorum.errors import ApiError, Code, Status
-from kvorum.pb import election_pb2, health_pb2, lock_pb2, rpc_pb2
+from kvorum.pb import election_pb2, health_pb2, lock_pb2, operator_pb2, rpc_pb2
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchRequest, WatchResponse
 
 CALL_TIMEOUT_S = 30.0
@@ -29,7 +29,7 @@ def _methods() -> tuple[Methods, Methods]:
     """(unary, server-streaming): the request's class to (path, the reply's class)."""
     unary: Methods = {}
     streaming: Methods = {}
-    for module in (rpc_pb2, lock_pb2, election_pb2, health_pb2):
+    for module in (operator_pb2, rpc_pb2, lock_pb2, election_pb2, health_pb2):
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
                 request, reply = GetMessageClass(method.input_type), GetMessageClass(method.output_type)

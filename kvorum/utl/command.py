@@ -44,6 +44,7 @@ _SNAPSHOT: Final = Command(
                 switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
                 Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
                 switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
+                switch("replica", "Seed a replica, which rejects clients and follows the snapshot's source."),
                 Flag("initial-memory-map-size", UINT, 0, "Ignored with a warning: no database is mapped into memory."),
             ),
             more="Restore every member of the new cluster from the same file, each with its own --name. "

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
+from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, bootstrap_bytes, write_identity
@@ -25,6 +26,7 @@ from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.start.first_start import check_founder, founder
+from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 
@@ -77,7 +79,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     wal_was_there = Path(member.wal_path).exists()
     try:
         datadir.prepare(member.data_dir, member.wal_dir, log)
-        revision = _fill(member, identity, fill)
+        revision = _fill(member, identity, fill, log)
         write_identity(member.data_dir, identity)
     except BaseException:
         created = [f"{member.data_dir}/member" if was_there else member.data_dir]
@@ -93,13 +95,18 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     return revision
 
 
-def _fill(member: NewMember, identity: MemberIdentity, fill: Fill) -> int:
+def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) -> int:
     membership = Membership()
     members = membership.found(bootstrap_bytes(identity))
     db_path = f"{member.data_dir}/member/db"
     database = Database(db_path)
     try:
         revision = fill(database, members, FOUNDED)
+        if CatalogEntry.FromString(database.get(catalog.ROW) or b"").state == catalog.RETIRED:
+            log.warn(
+                "the data has been part of a replication, so the cluster starts retired: make sure that no other "
+                "copy is active, then run `kvorumctl replica promote --force`"
+            )
     finally:
         database.close()
     metadata = METADATA.pack(identity.member_id, identity.cluster_id)

@@ -19,11 +19,13 @@ class RestoreOptions(NamedTuple):
 
     skip_hash_check: bool = False
     bump_revision: int = 0
+    replica: bool = False
 
 
 def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, Damaged and OSError."""
     identity = member.found(resolve)
+    replica_cluster = identity.cluster_id if how.replica else 0
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         size_bytes = os.fstat(descriptor).st_size
@@ -36,7 +38,9 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
             revision = make_data_dir(
                 member,
                 identity,
-                lambda database, members, cursor: EtcdImport(file, database).run(how.bump_revision, members, cursor),
+                lambda database, members, cursor: EtcdImport(file, database, replica_cluster).run(
+                    how.bump_revision, members, cursor
+                ),
                 log,
             )
     finally:

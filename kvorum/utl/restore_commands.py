@@ -24,6 +24,10 @@ def restore(call: Invocation) -> None:
         raise CommandFailed("snapshot restore requires exactly one argument", EXIT_BAD_ARGUMENTS)
     if (given["bump-revision"] > 0) != given["mark-compacted"]:
         raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
+    if given["replica"] and given["bump-revision"]:
+        raise CommandFailed("--replica keeps the source's revisions: remove --bump-revision", EXIT_BAD_ARGUMENTS)
+    if given["replica"] and Path(given.arguments[0]).is_dir():
+        raise CommandFailed("--replica requires a snapshot file, not a directory", EXIT_BAD_ARGUMENTS)
     log = _log()
     if given["initial-memory-map-size"]:
         log.warn("--initial-memory-map-size has no effect: kvorum maps no database into memory")
@@ -35,7 +39,7 @@ def restore(call: Invocation) -> None:
             source = Source(path, given["from-wal-dir"], lock_timeout_s(call))
             restore_store(source, _member(call), given["bump-revision"], Resolver(log), log)
         else:
-            how = restoring.RestoreOptions(given["skip-hash-check"], given["bump-revision"])
+            how = restoring.RestoreOptions(given["skip-hash-check"], given["bump-revision"], given["replica"])
             restoring.restore(given.arguments[0], _member(call), how, Resolver(log), log)
 
 

@@ -107,6 +107,6 @@ class _StoreBuckets:
         self._progress = progress
 
     def rows(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for row in self._buckets.pop(name):
+        for row in self._buckets.pop(name, ()):
             self._progress.advance(1)
             yield row

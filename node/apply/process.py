@@ -167,6 +167,7 @@ class Apply:
             request_timeout_s=request_timeout_s,
             times=self._times,
             tokens=tokens,
+            quota_bytes=config.quota_backend_bytes or 0,
             on_defragment=self._report_defragmenting,
         )
         self._feed = EventFeed(store.history_steps, lambda: self._machine.users.enabled)
@@ -410,7 +411,7 @@ class Apply:
         if not self._serving:
             self._serving = True
             for front in self._fronts:
-                serving = SERVING.pack(self._store.revision, self._machine.users.enabled)
+                serving = SERVING.pack(self._store.revision, *self._machine.access)
                 self._links.send_control(front, Kind.SERVING, serving)
 
     def _request_read_index(self, now: float) -> None:
@@ -516,7 +517,8 @@ class Apply:
         self._store.keyspace.deltas.expire(now)
         if not self._serving:
             return
-        self._own.compact(self._store.revision, now, leads=self._leadership.is_primary)
+        is_active = self._machine.replica.rejection is None  # a replica only follows its source's compactions
+        self._own.compact(self._store.revision, now, leads=self._leadership.is_primary and is_active)
         self._reads.leases.retry()
         self._watch_space()
 

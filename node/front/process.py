@@ -33,9 +33,9 @@ from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.member import Limits, Member, guarded
 from kvorum.node.front.publish import Publisher
-from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance
+from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance, operator
 from kvorum.node.front.services.auth import Authenticator
-from kvorum.node.front.services.locks import LockService
+from kvorum.node.front.services.locks import LockService, Observation
 from kvorum.node.front.services.snapshots import Snapshots
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
@@ -126,6 +126,8 @@ class FrontProcess:
         self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
         passwords = self._password_process.passwords = PasswordQueue(config.bcrypt_cost, self._password_process)
         self._health = health.Health()
+        self._is_defragmenting = False
+        self.calls.on_state = self._on_state
         logins = Authenticator(self.calls, tokens, passwords)
         locks = LockService(member, self.watches, self._random_id)
         unary = {
@@ -133,6 +135,7 @@ class FrontProcess:
             **lease.unary(member, self._random_id, revokes_first=PRIORITY_REQUEST in config.feature_gates),
             **cluster.unary(member, max_learners=config.max_learners, unix_s=time.time),
             **maintenance.unary(member, self.states),
+            **operator.unary(member),
             **auth.unary(member, passwords),
             **with_slow_log(
                 self.calls.slow_calls,
@@ -148,6 +151,7 @@ class FrontProcess:
         self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
             WATCH: self.watches.open,
+            methods.OPERATOR_WATCH: self.watches.open_for_operator,
             RANGE_STREAM: kv.range_stream(member),
             KEEP_ALIVE: lease.keep_alive(member),
             SNAPSHOT: self._snapshots.open,
@@ -249,8 +253,8 @@ class FrontProcess:
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(frame)
             elif kind == Kind.DEFRAGMENTING:
-                (is_in_progress,) = DEFRAGMENTING.unpack_from(frame.data, HEADER_BYTES)
-                self._health.set_serving(not is_in_progress)
+                (self._is_defragmenting,) = DEFRAGMENTING.unpack_from(frame.data, HEADER_BYTES)
+                self._update_health()
             elif kind == Kind.BACKUP:
                 self._snapshots.on_answer(frame.data, HEADER_BYTES)
             elif kind == Kind.MEMBERS:
@@ -261,12 +265,29 @@ class FrontProcess:
                     self._data_hashes.on_members(state)
             else:
                 assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
-                self.calls.on_serving(SERVING.unpack_from(frame.data, HEADER_BYTES)[1])
+                self.calls.on_serving(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:])
                 if self.calls.with_users:  # clients log in again after a restart
                     self._password_process.start()
                 self._announcement.on_caught_up()
         self._flush()
         return False
+
+    def _update_health(self) -> None:
+        self._health.set_serving(not self._is_defragmenting and self.calls.rejection is None)
+
+    def _on_state(self) -> None:
+        rejection = self.calls.rejection
+        self._update_health()
+        if self._child.index == 0:
+            if rejection is None:
+                self._logger.info("the keyspace is active")
+            else:
+                self._logger.info("rejecting client requests", reason=rejection.message)
+        if rejection == errors.IS_RETIRED:
+            self.watches.end_all(rejection)
+            for stream in list(self.member.streams):
+                if isinstance(stream, lease.KeepAliveStream | Observation):
+                    stream.stop(rejection)
 
     def on_data(self, queued: bool) -> bool:
         """Handles replies and watch deliveries, then flushes each connection once."""

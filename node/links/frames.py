@@ -94,7 +94,7 @@ def unpack(data: bytes) -> Frame:
 APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's cursor; a MembershipState follows
 LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, solo reads granted
 FLUSHED: Final = struct.Struct("<Q")  # raft index
-SERVING: Final = struct.Struct("<Q?")  # store revision, whether authentication is enabled
+SERVING: Final = struct.Struct("<Q?B")  # store revision, whether authentication is enabled, catalog state
 STATE_ASK: Final = struct.Struct("<Q")  # request number; a STATE frame repeats it before its JSON
 PROGRESS: Final = struct.Struct("<Q")  # raft index
 READ_ASK: Final = struct.Struct("<Q")  # request number, unique within a generation

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from kvorum import errors
+
 
 class Op(IntEnum):
     """Request opcodes. Those below 64 are stored in the WAL and must never change meaning."""
@@ -43,6 +45,9 @@ class Op(IntEnum):
     AUTHENTICATE = 25  # body: a Login
     DOWNGRADE = 40  # body: a DowngradeRequest to enable or cancel, its version as MAJOR.MINOR.0
     LEASE_CHECKPOINT = 41
+    CATALOG_CHANGE = 42  # body: a ChangeRequest
+    REPLICATE = 43
+    RETIRE_ALL = 44  # logged by --force-new-cluster
     # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65
@@ -67,6 +72,8 @@ class Op(IntEnum):
     IS_USER = 85
     STREAM_CREDIT = 89
     DOWNGRADE_VALIDATE = 90
+    DESCRIBE = 91
+    LEADER_BARRIER = 92  # an empty linearizable read that only the leader serves
 
 
 class AuthMethod(IntEnum):
@@ -134,7 +141,14 @@ MAX_NAME_BYTES: Final = 4096
 """User name limit, because every request carries the name."""
 
 USERS_SEQUENCE: Final = 0
-"""The sequence of apply's unsolicited partial reply to a front: one byte, 1 if authentication is enabled."""
+"""The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS."""
+
+ACCESS: Final = struct.Struct("<?B")
+"""Whether authentication is enabled, and the state of the catalog entry."""
+
+ACTIVE: Final = 0
+REJECTIONS: Final = {1: errors.IS_REPLICA, 2: errors.IS_FROZEN, 3: errors.IS_RETIRED}
+"""The error for clients in each other `CatalogEntry.State`."""
 
 FIRST_CHANGE_SEQUENCE: Final = 1 << 61
 FIRST_FORWARD_SEQUENCE: Final = 3 << 60
@@ -239,3 +253,12 @@ def batches(data: bytes, at: int = 0, end: int | None = None) -> Iterator[Batch]
         assert version == FORMAT_VERSION, f"a log entry has format {version}; this release reads {FORMAT_VERSION}"
         yield Batch(origin, size, member, incarnation, first, at + BATCH.size, at + length)
         at += length
+
+
+def records_of(data: bytes, batch: Batch) -> Iterator[bytes]:
+    """The packed records of a batch."""
+    at = batch.records_at
+    while at + RECORD.size <= batch.end:
+        end = at + RECORD.size + RECORD.unpack_from(data, at)[0]
+        yield data[at:end]
+        at = end

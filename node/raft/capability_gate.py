@@ -19,7 +19,7 @@ from kvorum.errors import Code, Status
 from kvorum.node import capabilities
 from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capability
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, batches, is_urgent, pack_batch
+from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, batches, is_urgent, pack_batch, records_of
 from kvorum.node.membership import Membership
 from kvorum.node.raft.proposals import HeldBatch, Proposals
 from kvorum.telemetry.log import Logger
@@ -143,7 +143,7 @@ class CapabilityGate:
         for batch in batches(data):
             flags = URGENT if is_urgent(data[batch.records_at - BATCH.size : batch.records_at]) else 0
             sequence = batch.first_sequence
-            for missing, run in groupby(_records(data, batch), self._missing_for):
+            for missing, run in groupby(records_of(data, batch), self._missing_for):
                 records = list(run)
                 yield missing, pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
                 sequence += len(records)
@@ -159,11 +159,3 @@ class CapabilityGate:
         if self._logged.get(missing.capability.name) != missing.status:
             self._logged[missing.capability.name] = missing.status
             self._logger.warn("rejected a request that a member does not support", error=missing.status.message)
-
-
-def _records(data: bytes, batch: Batch) -> Iterator[bytes]:
-    at = batch.records_at
-    while at + RECORD.size <= batch.end:
-        end = at + RECORD.size + RECORD.unpack_from(data, at)[0]
-        yield data[at:end]
-        at = end

@@ -12,9 +12,10 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
+from kvorum.node.capabilities import REPLICATION, required_by
 from kvorum.node.config import Config
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import Op, pack_batch, pack_record
+from kvorum.node.links.requests import OP_AT, OWN, Op, batches, pack_batch, pack_record, records_of
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft import changes
@@ -117,10 +118,12 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
     `state` is as of entry `applied`. The whole log is retained, including possibly uncommitted entries: applying a
-    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none and
-    writes nothing.
+    write with an unknown outcome is safer than losing one. Returns the removed members; a second call finds none.
+
+    The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired.
     """
     membership = Membership.restore(state)
+    has_catalog = REPLICATION.name in required_by(state.store_format)
     for _, _, type_, data in _entries_from(log, applied + 1):
         if type_ == EntryType.FOUNDING:
             membership.found(data)
@@ -129,6 +132,9 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
                 change = MemberChange.FromString(ask.body)
                 if membership.check(ask.op, change) is None:
                     membership.execute(ask.op, change)
+        elif not has_catalog:
+            ops = (record[OP_AT] for batch in batches(data) for record in records_of(data, batch))
+            has_catalog = not REPLICATION.ops.isdisjoint(ops)
     own = membership.get(member_id)
     if own is None:
         raise LogMismatch(f"member {member_id:x} was removed from its cluster: its data cannot bootstrap a new cluster")
@@ -137,6 +143,9 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     wanted += [(Op.MEMBER_REMOVE, other) for other in others]
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
+    if has_catalog:
+        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", OWN)])
+        entries.append((term, log.last_index + 1, EntryType.NORMAL, batch))
     for op, target in wanted:
         change = MemberChange(ID=target)
         record = pack_record(op, change.SerializeToString())

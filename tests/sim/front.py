@@ -282,7 +282,7 @@ class SimulatedFront:
                 self._announcement.on_members(state)
             else:
                 assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
-                self.calls.on_serving(SERVING.unpack_from(frame.data, HEADER_BYTES)[1])
+                self.calls.on_serving(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:])
                 self._announcement.on_caught_up()
         for frame in links.receive():
             if frame.kind == Kind.REPLIES:

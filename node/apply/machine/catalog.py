@@ -22,13 +22,6 @@ RETIRED: Final = CatalogEntry.RETIRED
 ROW: Final = b"g"
 """The row of the CatalogEntry; absent while all its fields are zero."""
 
-REJECTIONS: Final[dict[int, Status]] = {
-    REPLICA: errors.IS_REPLICA,
-    FROZEN: errors.IS_FROZEN,
-    RETIRED: errors.IS_RETIRED,
-}
-"""The error for clients in each state but ACTIVE."""
-
 IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
 
 MAX_NUMBER: Final = 1 << 62

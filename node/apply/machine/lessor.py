@@ -25,6 +25,9 @@ ATTACHED_TABLE: Final = b"a"
 CHECKPOINT_TABLE: Final = b"r"
 """Rows: CHECKPOINT_TABLE + 8 bytes of id -> seconds left (8 bytes, big-endian). Absent: all of the granted TTL."""
 
+UNKNOWN_TTL: Final = 0
+"""The TTL of a lease that a replica knows only from its keys. The cutover copies the real one."""
+
 MAX_TTL_S: Final = 9_000_000_000
 IN_FLIGHT: Final = 256
 IN_FLIGHT_KEYS: Final = 512
@@ -95,7 +98,12 @@ class Lessor:
         self._left_s_logged: dict[int, int] = {}  # the checkpoints, by lease
         self._rows: dict[bytes, bytes | None] = {}
         self._revoked: tuple[int, set[bytes]] = (0, set())
+        self.attached = 0
+        """The number of keys with a lease."""
+        self.paused = False
+        """No lease expires, because the keyspace is not active."""
         # Leader-only state.
+        self._resumed = False  # `_fresh` holds all leases
         self._primary = False
         self._valid_until = -inf
         self._extend_s = 0.0
@@ -172,8 +180,11 @@ class Lessor:
         return lease_id in self._leases
 
     def attach(self, key: bytes, lease_id: int) -> None:
-        """Attaches a key to an existing lease."""
-        lease = self._leases[lease_id]
+        """Attaches a key to a lease, which must exist except in a replica."""
+        lease = self._leases.get(lease_id)
+        if lease is None:
+            self.set_ttl(lease_id, UNKNOWN_TTL)
+            lease = self._leases[lease_id]
         if lease.keys is None:
             lease.keys = {key}
         else:
@@ -181,6 +192,7 @@ class Lessor:
         if lease.within is not None and not lease.within.hold(key, b""):
             lease.within = None
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = b""
+        self.attached += 1
 
     def detach(self, key: bytes, lease_id: int) -> None:
         """Detaches a key from its lease."""
@@ -188,11 +200,33 @@ class Lessor:
         if lease is not None:
             assert lease.keys is not None
             lease.keys.remove(key)
+            if lease.ttl_s == UNKNOWN_TTL and not lease.keys:
+                self.revoke(lease_id)
         else:
             revoked_id, keys = self._revoked
             assert lease_id == revoked_id
             keys.remove(key)
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = None
+        self.attached -= 1
+
+    def set_ttl(self, lease_id: int, ttl_s: int) -> None:
+        """Creates or updates a replica's lease."""
+        assert self.paused, f"lease {lease_id:x} is missing in an active keyspace"
+        self._leases.setdefault(lease_id, _Lease(lease_id, ttl_s)).ttl_s = ttl_s
+        self._rows[_ROW.pack(LEASE_TABLE, lease_id)] = _TTL.pack(ttl_s)
+
+    def ttls(self) -> dict[int, int]:
+        """The granted TTL of each lease, in no order."""
+        return {lease_id: lease.ttl_s for lease_id, lease in self._leases.items()}
+
+    def resume(self) -> None:
+        """Ends the pause: every lease restarts with its full TTL. Revocations in flight stay pending."""
+        self.paused = False
+        for lease_id in list(self._left_s_logged):
+            self._set_checkpoint(lease_id, 0)
+        if self._primary and self._leases:
+            self._fresh = list(self._leases.values())
+            self._resumed = True
 
     def drain_rows(self) -> list[Change]:
         """Returns the rows changed since the last call, to be written atomically with the related data.
@@ -221,6 +255,7 @@ class Lessor:
             if lease.keys is None:
                 lease.keys = set()
             lease.keys.add(row[_ROW.size :])
+            self.attached += 1
         for row, value in checkpoints:
             _, lease_id = _ROW.unpack(row)
             if lease_id in self._leases:  # otherwise a release without checkpoint support revoked it
@@ -280,6 +315,7 @@ class Lessor:
         """Stops lease time on loss of leadership (L25). The caller must fail waiting keep-alives."""
         self._primary = False
         self._valid_until = -inf
+        self._resumed = False
         self._fresh.clear()
         self._slots.clear()
         self._slot_heap.clear()
@@ -360,7 +396,7 @@ class Lessor:
         """
         self.turn(now)
         now = self._now
-        if now >= self._valid_until:
+        if now >= self._valid_until or self.paused or self._resumed:
             return []
         in_flight = self._in_flight
         result = [lease_id for lease_id, asked_at in in_flight.items() if now - asked_at >= RETRY_S]
@@ -387,7 +423,7 @@ class Lessor:
         if not self.outdated and not self._planned:
             return []
         self.turn(now)
-        if self._now >= self._valid_until:
+        if self._now >= self._valid_until or self.paused or self._resumed:
             return []
         due = [lease_id for lease_id, asked_at in self.outdated.items() if self._now - asked_at >= RETRY_S]
         result = [(lease_id, 0) for lease_id in due[:CHECKPOINTS]]
@@ -421,6 +457,9 @@ class Lessor:
     def _begin_fresh(self) -> None:
         """Starts the TTLs of newly granted leases; log entries carry no timestamps."""
         kept = self._lease_time()
+        if self._resumed:
+            self._resumed = False
+            self._restart(kept)
         for lease in self._fresh:
             if lease.due_s == inf:  # neither revoked nor renewed since
                 self._schedule(lease, kept + lease.ttl_s)

@@ -19,13 +19,15 @@ from kvorum.node.apply.machine.auth.guard import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, USERS_FORMAT, Cursor
+from kvorum.node.apply.machine.replica import Replica
+from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, POINTERS_FORMAT, USERS_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.capabilities import VALUE_POINTERS, release_of
 from kvorum.node.check import has_put
 from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
+    ACCESS,
     AUTHENTICATED,
     MORE,
     OWN,
@@ -97,7 +99,7 @@ USER_CHANGES: Final[dict[int, type[Message]]] = {
 }
 """Operations that modify users and roles; their responses contain only a header."""
 
-CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE})
+CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.CATALOG_CHANGE, Op.RETIRE_ALL})
 """Operations that change which checks later requests need."""
 
 SLICE_BYTES: Final = 24 << 10
@@ -154,7 +156,7 @@ class StateMachine:
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
         """`logged_in` receives each new token and its packed user. `apart` can wrap all handlers except put's to time
-        them. `fronts` are notified when authentication is enabled or disabled. `guard` (permissions) and `may_grow`
+        them. `fronts` are notified when `access` changes. `guard` (permissions) and `may_grow`
         (NOSPACE) can be replaced to replay etcd's WAL."""
         self.store = store
         self.lessor = lessor
@@ -162,6 +164,8 @@ class StateMachine:
         membership.store_format = store.database.format
         self.alarms = alarms
         self.users = users
+        self.replica = Replica(store, lessor, users, alarms)
+        self._access = self.access
         self._rights = users.rights
         self.guard = guard or Authorizer(users, lessor)
         self._may_grow = may_grow
@@ -197,6 +201,9 @@ class StateMachine:
             **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
             Op.DOWNGRADE: self._downgrade,
             Op.LEASE_CHECKPOINT: self._lease_checkpoint,
+            Op.CATALOG_CHANGE: partial(self._replication, self.replica.change),
+            Op.REPLICATE: partial(self._replication, self.replica.replicate),
+            Op.RETIRE_ALL: partial(self._replication, self.replica.retire),
         }
         self._handlers = {Op.PUT: store.put, **{op: apart(op, handler) for op, handler in handlers.items()}}
         self._change_handlers: Handlers = {
@@ -208,6 +215,11 @@ class StateMachine:
     def cursor(self) -> Cursor:
         """The position in the log, to be committed together with the changes."""
         return Cursor(self.applied_index, self._requests_done, self.applied_term)
+
+    @property
+    def access(self) -> tuple[bool, int]:
+        """The fields of ACCESS."""
+        return self.users.enabled, self.replica.entry.state
 
     @property
     def busy(self) -> bool:
@@ -319,17 +331,19 @@ class StateMachine:
 
     def check_read(self, op: int, asks: bytes, body: bytes) -> None:
         """Authorizes a read-only request for the caller `asks` (`pack_user`). Raises ApiError."""
+        self.replica.check(op)
         if self.users.enabled:
             self.guard.check(op, asks, body)
 
     def _checked(self) -> CheckedHandler | None:
         """The wrapper that checks each request before execution, or None if no check is needed."""
-        if self.alarms.any_active:
-            return self._execute_under_alarm
+        if self.alarms.any_active or self.replica.rejection:
+            return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None
 
-    def _execute_under_alarm(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_restricted(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
         """Alarms are checked before permissions (P1)."""
+        self.replica.check(op)
         if op in CORRUPT_REFUSES:
             self._refuse_under_alarm(op, body)
         return self._execute_authorized(asks, op, body, handler) if self.users.enabled else handler(body)
@@ -381,15 +395,30 @@ class StateMachine:
         return self.store.header() + AlarmResponse(alarms=alarms).SerializeToString()
 
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
-        was_enabled = self.users.enabled
         self._add_rows(self.users.execute(request.FromString(body)))
         self.store.database.need_format(USERS_FORMAT)
         self.membership.note_store_format(self.store.database.format)
-        if self.users.enabled != was_enabled:
-            told = REPLY.pack(USERS_SEQUENCE, 1, MORE) + bytes((self.users.enabled,))
-            for front in self._fronts:  # must precede this reply and all later ones
-                self.replies.setdefault(front, []).append(told)
+        self._report_access()
         return self.store.header()
+
+    def _replication(self, handler: Handler, body: bytes) -> bytes:
+        reply = handler(body)
+        database = self.store.database
+        if self.replica.entry.version and database.format < CATALOG_FORMAT:
+            if database.format < POINTERS_FORMAT:
+                self.store.migration.begin(has_keys=self.store.revision > 1)
+            database.need_format(CATALOG_FORMAT)
+            self.membership.note_store_format(database.format)
+        self._report_access()
+        return reply
+
+    def _report_access(self) -> None:
+        """Notifies the fronts of a change, ahead of the current request's reply and all later ones."""
+        if self._access != self.access:
+            self._access = self.access
+            notice = REPLY.pack(USERS_SEQUENCE, ACCESS.size, MORE) + ACCESS.pack(*self._access)
+            for front in self._fronts:
+                self.replies.setdefault(front, []).append(notice)
 
     def _authenticate(self, body: bytes) -> bytes:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""

@@ -40,9 +40,10 @@ ROWS_END: Final = b"\xff"
 
 USERS_FORMAT: Final = 2
 POINTERS_FORMAT: Final = 3
-FORMAT: Final = POINTERS_FORMAT
+CATALOG_FORMAT: Final = 4
+FORMAT: Final = CATALOG_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
-once, in blob files.
+once, in blob files; 4: adds the catalog entry of a replicated keyspace.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.

@@ -8,7 +8,8 @@ from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.deltas import Deltas
 from kvorum.node.apply.mvcc.message import deleted_key_value, key_value, tombstone
 from kvorum.node.apply.mvcc.pointers import POINTER, pointer, size_of
-from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, mark, versions_of
+from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, mark, skipped_rows, versions_of
+from kvorum.pb.mvcc_pb2 import KeyValue
 
 # One change, as the watch process wants it: whether it is a deletion, the key, the KeyValue of the event, and the
 # stored row before the whole transaction or None (see `Store.load_previous`). A plain tuple: every put makes one.
@@ -121,6 +122,26 @@ class Keyspace:
         if previous[4]:
             self.leases.detach(key, previous[4])
         return deleted_key_value(key, main)
+
+    def make_permanent(self, key: bytes) -> None:
+        """Detaches a live key from a lease that does not exist, without a new revision."""
+        entry = self.current.get(key)
+        assert entry is not None
+        stored, create_revision, mod_revision, version, lease = entry
+        kv = key_value(
+            key, create_revision, mod_revision, version, KeyValue.FromString(self.current.load(stored)).value, 0
+        )
+        self.database.pending[CURRENT + key] = kv
+        self.current.replace(key, (kv, create_revision, mod_revision, version, 0))
+        self.live_bytes += len(kv) - size_of(stored)
+        self.leases.detach(key, lease)
+
+    def skip_to(self, revision: int) -> None:
+        """Raises the revision without a change of keys."""
+        rows = skipped_rows(mark(revision, 0))
+        self.database.pending.update(dict.fromkeys(rows, b""))
+        self.history_bytes += sum(map(len, rows))
+        self.revision = revision
 
 
 def interval(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:

@@ -76,3 +76,8 @@ def versions_from(key: bytes) -> bytes:
 def key_of_version(row: bytes) -> bytes:
     """The user key of a version row."""
     return row[1 : -MARK_BYTES - len(_KEY_END)].replace(b"\0\xff", b"\0")
+
+
+def skipped_rows(revision_mark: bytes) -> tuple[bytes, bytes]:
+    """The empty rows at a bumped revision, which give the store a distinct hash."""
+    return HISTORY + revision_mark, versions_of(b"") + revision_mark

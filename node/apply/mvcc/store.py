@@ -21,6 +21,7 @@ from kvorum.node.apply.mvcc.message import HeaderFields, Headers
 from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, size_of
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
+from kvorum.node.apply.mvcc.replay import Revision, replay
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.stream import RangeStream
@@ -203,7 +204,11 @@ class Store:
         Raises Compacted for a revision at or below the last one, FutureRev for one above the current (C1, C2). A
         physical one is done when `compaction.finished_revision` has reached it (C7).
         """
-        revision = CompactionRequest.FromString(request).revision
+        self.compact_to(CompactionRequest.FromString(request).revision)
+        return self.header()
+
+    def compact_to(self, revision: int) -> None:
+        """See `compact`."""
         if revision <= self.keyspace.compacted_revision:
             raise ApiError(errors.COMPACTED)
         if revision > self.keyspace.revision:
@@ -212,7 +217,11 @@ class Store:
         hashed = self.hashes_compactions or (keys <= HASHED_KEYS and self.keyspace.live_bytes <= HASHED_BYTES)
         self.compaction.schedule(revision, hashed=hashed, retained_rows=keys + self.revision - revision)
         self.keyspace.compacted_revision = revision
-        return self.header()
+
+    def replay(self, revisions: list[Revision]) -> None:
+        """Writes a source's revisions, which `plan_replay` has checked."""
+        for txn in replay(self.keyspace, revisions):
+            self._finish(txn)
 
     def _finish(self, writing: WriteTxn) -> None:
         if writing.changes:

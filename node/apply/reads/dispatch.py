@@ -31,7 +31,7 @@ from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.check import check_range
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
-from kvorum.node.links.requests import DEFERRABLE, DEFERRED, OWN, READ, REPLY, Op, is_user, pack_read
+from kvorum.node.links.requests import DEFERRABLE, DEFERRED, ELSEWHERE, OWN, READ, REPLY, Op, is_user, pack_read
 from kvorum.node.slow_log import LINES_PER_S
 from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
@@ -51,7 +51,7 @@ TURN_BYTES: Final = WHOLE_BYTES
 CLOCK_CHECK_MASK: Final = 15
 """Check the clock before every 16th range; checking each time would add 5 % to a get."""
 
-FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE})
+FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE, Op.LEADER_BARRIER})
 """Operations that other members may forward to the leader."""
 
 MAX_FORWARDS: Final = 10_000
@@ -83,6 +83,7 @@ class ReadDispatcher(SlicedReads):
         request_timeout_s: float,
         times: ApplyTimer,
         tokens: SimpleTokens,
+        quota_bytes: int = 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
         """`on_defragment` is called when a defragmentation starts and when it finishes."""
@@ -107,6 +108,8 @@ class ReadDispatcher(SlicedReads):
             Op.ROLE_LIST: lambda _body: self._said(users.role_names()),
             **{op: lambda _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},  # already authorized
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
+            Op.DESCRIBE: lambda body: machine.replica.describe(body, quota_bytes, max_request_bytes),
+            Op.LEADER_BARRIER: self._leader_barrier,
         }
 
     def on_frame(self, frame: Frame) -> None:
@@ -239,6 +242,7 @@ class ReadDispatcher(SlicedReads):
         guard = self._machine.guard
         get = self._machine.store.get
         turn_bytes = self._turn_bytes
+        rejection = self._machine.replica.rejection
         while at < end and turn_bytes < TURN_BYTES:
             if not ranges & CLOCK_CHECK_MASK and at != begun_at and now() >= until:
                 break
@@ -251,6 +255,8 @@ class ReadDispatcher(SlicedReads):
             try:
                 if op == RANGE:
                     ranges += 1
+                    if rejection is not None:
+                        raise ApiError(rejection)
                     if not with_users:
                         read = begin_range(body)
                     else:
@@ -272,6 +278,8 @@ class ReadDispatcher(SlicedReads):
                         continue
                     reply = read
                 else:
+                    if rejection is not None:
+                        self._machine.replica.check(op)
                     if with_users:
                         if front == Process.RAFT:
                             asks = OWN
@@ -347,6 +355,11 @@ class ReadDispatcher(SlicedReads):
             self._outbox.fail(front, sequence, *errors.INVALID_AUTH_TOKEN)
         elif not self.read_index.add(front, pack_read(Op.TOKEN, sequence, body), 0, self._now()):
             self._outbox.fail(front, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+    def _leader_barrier(self, _body: bytes) -> bytes:
+        if not self._leadership.leads:
+            raise ApiError(Status(ELSEWHERE, ""))
+        return b""
 
     def _member_list(self, _body: bytes) -> bytes:
         members = self._machine.membership.members()

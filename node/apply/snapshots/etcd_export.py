@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import BinaryIO, Final
 
+from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
@@ -28,6 +29,13 @@ AUTH_TABLE_END: Final = bytes((auth_rows.TABLE[0] + 1,))
 
 SCHEDULED: Final = b"scheduledCompactRev"
 FINISHED: Final = b"finishedCompactRev"
+
+CATALOG_BUCKET: Final = b"kvorum"
+CATALOG_ENTRY: Final = b"entry"
+"""Only in the file of a keyspace that has been part of a replication. etcd ignores the bucket."""
+
+_REPLICA_TTL: Final = (60).to_bytes(8)
+"""For a replica's leases, whose TTL is unknown: the file format requires one."""
 
 _LEASE_TAGS: Final = (b"\x08", b"\x10", b"\x18")
 """Fields 1 to 3 of the message StoredLease."""
@@ -64,6 +72,8 @@ def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
     yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
     yield b"cluster", ()
     yield b"key", ((row[1:], kv) for row, kv in database.committed(HISTORY, HISTORY_END))
+    if (entry := database.get(catalog.ROW)) is not None:
+        yield CATALOG_BUCKET, [(CATALOG_ENTRY, entry)]
     yield b"lease", _leases(database)
     yield b"members", ()
     yield b"members_removed", ()
@@ -75,7 +85,7 @@ def _leases(database: Database) -> Iterator[Row]:
     left_s = {row[1:]: left for row, left in database.committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)}
     for row, ttl_s in database.committed(LEASE_TABLE, LEASE_TABLE_END):
         lease_id = row[1:]
-        fields = (lease_id, ttl_s, left_s.get(lease_id, b""))
+        fields = (lease_id, ttl_s if any(ttl_s) else _REPLICA_TTL, left_s.get(lease_id, b""))
         numbers = (varint(int.from_bytes(value, "big")) for value in fields)
         yield lease_id, b"".join(tag + number for tag, number in zip(_LEASE_TAGS, numbers, strict=True) if any(number))
 

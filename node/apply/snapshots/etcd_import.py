@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Container, Iterable
+from hashlib import sha256
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
+from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
-from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE
-from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor, Database, Position
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE, UNKNOWN_TTL
+from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, POINTERS_FORMAT, Cursor, Database, Position
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.migration import stored_form
 from kvorum.node.apply.mvcc.pointers import size_of
@@ -25,12 +27,14 @@ from kvorum.node.apply.mvcc.rows import (
     MARK_BYTES,
     TOMBSTONE,
     mark,
+    skipped_rows,
     versions_of,
 )
-from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
+from kvorum.node.apply.snapshots.etcd_export import CATALOG_BUCKET, CATALOG_ENTRY, FINISHED, SCHEDULED
 from kvorum.node.backup.page import Damaged
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.mvcc_pb2 import KeyValue
+from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -50,9 +54,13 @@ class Buckets(Protocol):
 
 
 class EtcdImport:
-    """An import of `file` into the empty `database`."""
+    """An import of `file` into the empty `database`.
 
-    def __init__(self, file: Buckets, database: Database) -> None:
+    `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases and alarms.
+    """
+
+    def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0) -> None:
+        self._replica_cluster = replica_cluster
         self._file = file
         self._database = database
         self._attached: dict[bytes, int] = {}  # lease by key
@@ -67,7 +75,7 @@ class EtcdImport:
         """
         database = self._database
         database.need_format(POINTERS_FORMAT)
-        leases = self._read_leases()
+        leases = {} if self._replica_cluster else self._read_leases()
         rows: list[Row] = []
         for row, kv in self._file.rows(b"key"):
             rows += self._rows_of(row, kv, leases)
@@ -89,6 +97,13 @@ class EtcdImport:
             pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)
         if finished >= 0:
             pending[COMPACTION_FINISHED] = _FINISHED.pack(finished, 0)
+        if self._replica_cluster:
+            leases = dict.fromkeys(self._attached.values(), StoredLease(TTL=UNKNOWN_TTL))
+        else:
+            pending.update(self._read_alarms())
+        if (entry := self._catalog_entry()).version:
+            database.need_format(CATALOG_FORMAT)
+            pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
         for lease_id, lease in leases.items():
             row = lease_id.to_bytes(8, "big", signed=True)
             pending[LEASE_TABLE + row] = lease.TTL.to_bytes(8, "big")
@@ -96,7 +111,6 @@ class EtcdImport:
                 pending[CHECKPOINT_TABLE + row] = lease.RemainingTTL.to_bytes(8, "big")
         for key, lease_id in self._attached.items():
             pending[ATTACHED_TABLE + lease_id.to_bytes(8, "big", signed=True) + key] = b""
-        pending.update(self._read_alarms())
         pending.update(self._read_users())
         pending.update(own_rows)
         database.commit(Position(cursor, self._revision, self._row_bytes))
@@ -127,7 +141,7 @@ class EtcdImport:
         current: bytes | None = stored_form(HISTORY + revision_mark, kv)
         if tombstone:
             current = None
-        elif parsed.lease in leases:
+        elif parsed.lease in leases or (parsed.lease and self._replica_cluster):
             self._attached[key] = parsed.lease
         elif parsed.lease:  # the lease no longer exists, so the key becomes permanent
             parsed.lease = 0
@@ -135,10 +149,21 @@ class EtcdImport:
         return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
 
     def _skipped(self, row: bytes) -> list[Row]:
-        """The placeholder rows at a bumped revision, which give the store a distinct hash."""
-        version = versions_of(b"") + row
-        self._row_bytes += 1 + len(row) + len(version)
-        return [(HISTORY + row, b""), (version, b"")]
+        rows = skipped_rows(row)
+        self._row_bytes += sum(map(len, rows))
+        return [(one, b"") for one in rows]
+
+    def _catalog_entry(self) -> CatalogEntry:
+        try:
+            saved = CatalogEntry.FromString(dict(self._file.rows(CATALOG_BUCKET)).get(CATALOG_ENTRY, b""))
+        except DecodeError as error:
+            raise Damaged(f"the catalog entry cannot be read: {error}") from None
+        if not self._replica_cluster:
+            return catalog.retired(saved) if saved.version else saved
+        # Each member restores separately, so the ID cannot be random.
+        digest = sha256(repr((self._replica_cluster, self._revision, saved.id, saved.version)).encode()).digest()
+        copy_id = int.from_bytes(digest[:8]) >> 1
+        return CatalogEntry(id=copy_id, lineage=saved.lineage, state=catalog.REPLICA, epoch=saved.epoch, version=1)
 
     def _read_leases(self) -> dict[int, StoredLease]:
         """Leases by ID. Each restarts with its full TTL unless it has a checkpoint."""

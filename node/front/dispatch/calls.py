@@ -20,6 +20,8 @@ from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
 from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, stats_of
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import (
+    ACCESS,
+    ACTIVE,
     AUTHENTICATED,
     DEFERRABLE,
     DEFERRED,
@@ -30,6 +32,7 @@ from kvorum.node.links.requests import (
     PIECE,
     READ,
     RECORD,
+    REJECTIONS,
     REPLY,
     STREAM_CREDIT,
     URGENT,
@@ -132,6 +135,10 @@ class PendingCalls:
         self.slow_calls = slow_calls or never_slow()
         self.with_users = False
         """Whether authentication is enabled. Apply reports a change before responding to its request."""
+        self.rejection: Status | None = None
+        """The error for clients while the keyspace is not active, reported in the same way."""
+        self.on_state: Callable[[], None] = lambda: None
+        """Called when `rejection` has changed."""
         self._auth_reported = False
         self.leader_reads = LeaseForwarder(
             self,
@@ -368,7 +375,7 @@ class PendingCalls:
                 call = waiting.get(sequence)
                 if sequence == USERS_SEQUENCE:
                     self._auth_reported = True
-                    self.with_users = body != b"\0"
+                    self._set_access(*ACCESS.unpack(body))
                 elif call is not None and not body:  # applied; the response may take long (C7)
                     waiting[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:
@@ -422,11 +429,17 @@ class PendingCalls:
         self._proposal_batcher.holds = is_alone
         self._read_batcher.set_least(LEAST_READS if is_alone else 0)
 
-    def on_serving(self, with_users: bool) -> None:
-        """Sets the initial authentication state. A value received among apply's replies is at least as recent,
-        whichever arrives first."""
+    def on_serving(self, with_users: bool, state: int = ACTIVE) -> None:
+        """Sets the initial ACCESS. A value received among apply's replies is at least as recent, whichever arrives
+        first."""
         if not self._auth_reported:
-            self.with_users = with_users
+            self._set_access(with_users, state)
+
+    def _set_access(self, with_users: bool, state: int) -> None:
+        self.with_users = with_users
+        if self.rejection != REJECTIONS.get(state):
+            self.rejection = REJECTIONS.get(state)
+            self.on_state()
 
     def on_piece(self, data: bytes) -> None:
         """A frame with a piece of a large reply."""
@@ -448,7 +461,7 @@ class PendingCalls:
     def _observe(self, took_s: float, count: int, others: list[int]) -> None:
         """Records the latency of proposals that completed together, whatever their results."""
         if others:
-            for op in set(others):
+            for op in REQUEST_TYPES.keys() & others:
                 self.request_s.of(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
         if count > len(others):
             self._put_s.observe(took_s, count - len(others))
@@ -533,7 +546,7 @@ class PendingCalls:
                 self.failed += 1
                 call[0].fail(call[1], *status)
                 self._tell(sequence, call, b"", now)
-                if sequence < FIRST_CHANGE_SEQUENCE:
+                if sequence < FIRST_CHANGE_SEQUENCE and call[3][OP_AT] in REQUEST_TYPES:
                     self.request_s.of(REQUEST_TYPES[call[3][OP_AT]], "false").observe(now - call[4])
 
 

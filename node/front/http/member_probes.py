@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from kvorum.errors import NOT_ACTIVE
 from kvorum.node.front.http.health_checks import Done
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
@@ -19,16 +20,17 @@ SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).Seria
 
 
 class ProbeSink:
-    """The Sink for a probe's response."""
+    """The Sink for a probe's response. A keyspace that is not active is live, but not ready."""
 
-    def __init__(self, done: Done) -> None:
+    def __init__(self, done: Done, is_liveness: bool) -> None:
+        self._is_liveness = is_liveness
         self._done = done
 
     def reply(self, _token: int, _message: bytes) -> None:
         self._done(None)
 
-    def fail(self, _token: int, _code: int, text: str) -> None:
-        self._done(text)
+    def fail(self, _token: int, code: int, text: str) -> None:
+        self._done(None if self._is_liveness and (code, text) in NOT_ACTIVE else text)
 
 
 class LocalMemberView:
@@ -72,7 +74,7 @@ class LocalMemberView:
     def range(self, serializable: bool, done: Done) -> None:
         """See MemberProbes."""
         probe = SERIALIZABLE_PROBE if serializable else PROBE
-        self._member.calls.read(ProbeSink(done), 0, Op.RANGE, probe, user=OWN)
+        self._member.calls.read(ProbeSink(done, serializable), 0, Op.RANGE, probe, user=OWN)
 
     def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
         """See MemberProbes."""

@@ -1,6 +1,7 @@
 """The front's gRPC health service (grpc.health.v1). The empty service name stands for the server (G15).
 
-It reports SERVING, except during defragmentation with the feature gate `StopGRPCServiceOnDefrag` (MA19).
+It reports SERVING, except while the keyspace is not active, and during defragmentation with the feature gate
+`StopGRPCServiceOnDefrag` (MA19).
 """
 
 from __future__ import annotations

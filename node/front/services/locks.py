@@ -118,7 +118,7 @@ class RecipeRun:
 
     def fail(self, _token: int, code: int, text: str) -> None:
         """See Sink. Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
-        kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED)
+        kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or (code, text) in errors.NOT_ACTIVE
         self._next(None, ApiError(Status(code if kept else Code.UNKNOWN, text)))
 
     def on_event(self, reply: WatchResponse) -> None:
@@ -133,6 +133,10 @@ class RecipeRun:
 
     def _next(self, answer: object, error: ApiError | None = None) -> None:
         recipe = self._recipe
+        if error is not None and error.status in errors.NOT_ACTIVE:
+            recipe.close()  # the key stays: a retry with the same lease keeps its position in the queue
+            self._listener.ended(error.status)
+            return
         try:
             want = recipe.send(answer) if error is None else recipe.throw(error)
             while isinstance(want, Notify):

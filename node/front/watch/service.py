@@ -63,6 +63,9 @@ CHANGED_MEANWHILE: Final = reason(*errors.AUTH_OLD_REVISION)
 class WatchStream:
     """The handler of one Watch stream."""
 
+    is_operator = False
+    """The stream belongs to the Operator service: it requires root, and works in every state of the keyspace."""
+
     def __init__(self, deliveries: Deliveries, wire: ReplyStream, caller: Caller) -> None:
         self._deliveries = deliveries
         self._wire = wire
@@ -115,7 +118,11 @@ class WatchStream:
             self.end(*unmarshal_error(error))
             return
         is_create = request.HasField("create_request")
-        if self._line or (is_create and self._deliveries.member.calls.with_users):
+        calls = self._deliveries.member.calls
+        if is_create and calls.rejection is not None and not self.is_operator:
+            self.end(*calls.rejection)  # clients retry a stream, but no create
+            return
+        if self._line or (is_create and calls.with_users):
             self._hold(request, len(message), is_create)
         else:
             self._take(request, len(message))
@@ -168,7 +175,7 @@ class WatchStream:
         permit(
             self._deliveries.member,
             user,
-            Op.MAY_READ,
+            Op.IS_ROOT if self.is_operator else Op.MAY_READ,
             asked,
             lambda: self._on_permission(held, ""),
             lambda code, text: self._on_denied(held, code, text),
@@ -539,6 +546,12 @@ class WatchService:
         handler.ended = True
         return handler
 
+    def open_for_operator(self, stream: Any, head: AnyHead) -> WatchStream:
+        """Opens a /kvorum.Operator/Watch stream."""
+        handler = self.open(stream, head)
+        handler.is_operator = True
+        return handler
+
     def begin(self, stream: ReplyStream, caller: Caller) -> WatchStream:
         """Opens a stream for an admitted caller."""
         handler = WatchStream(self.deliveries, stream, caller)
@@ -550,7 +563,7 @@ class WatchService:
         self._end_all(errors.NO_LEADER, [one for one in self.deliveries.streams if one.needs_leader])
 
     def end_all(self, status: Status = errors.STOPPED) -> None:
-        """Closes all streams at shutdown."""
+        """Closes all streams at shutdown or retirement."""
         self._end_all(status, list(self.deliveries.streams))
 
     @staticmethod

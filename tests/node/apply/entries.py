@@ -19,6 +19,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, encode_change
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.internal_pb2 import ClusterVersion, Founding, Login, MemberChange, Publish
+from kvorum.pb.operator_pb2 import ChangeRequest, ReplicateRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -52,6 +53,8 @@ OPS: dict[type[Message], Op] = {
     **{request: Op(op) for op, request in USER_CHANGES.items()},
     DowngradeRequest: Op.DOWNGRADE,
     LeaseCheckpointRequest: Op.LEASE_CHECKPOINT,
+    ChangeRequest: Op.CATALOG_CHANGE,
+    ReplicateRequest: Op.REPLICATE,
 }
 
 FOUNDING = Founding(members=[Member(ID=MEMBER, name="m1", peerURLs=["http://127.0.0.1:2380"])]).SerializeToString()

@@ -20,6 +20,7 @@ from kvorum.node.apply.machine.auth.permissions import Permissions
 from kvorum.node.apply.machine.auth.rows import ROLES, SINCE, STATE, STATE_ROW, USERS
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
+from kvorum.pb.operator_pb2 import Users
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthEnableRequest,
@@ -181,6 +182,34 @@ class AuthStore:
         if rows:
             self.rights.cache_clear()
         return rows
+
+    def export(self) -> Users:
+        """All users with their password hashes, and all roles."""
+        users = [self._users[name] for name in sorted(self._users)]
+        roles = [self._roles[name] for name in sorted(self._roles)]
+        return Users(revision=self.revision, enabled=self.enabled, users=users, roles=roles)
+
+    def replace(self, source: Users) -> list[Change]:
+        """Takes over the source's users and roles, unless they are older. Tokens survive if the password does."""
+        if (source.revision, source.enabled) < (self.revision, self.enabled):  # enabling does not raise the revision
+            return []
+        rows: dict[bytes, bytes | None] = {USERS + user.name: None for user in self._users.values()}
+        rows.update((ROLES + role.name, None) for role in self._roles.values())
+        before, since = self._users, self._users_since
+        if self.enabled and not source.enabled:
+            self._since = source.revision
+        self.revision, self.enabled = source.revision, source.enabled
+        # Copies: a part of a parsed message would keep all of it in memory.
+        self._users = {_text(user.name): User.FromString(user.SerializeToString()) for user in source.users}
+        self._roles = {_text(role.name): Role.FromString(role.SerializeToString()) for role in source.roles}
+        self._users_since = {
+            name: since[name] if name in before and before[name].password == user.password else self.revision
+            for name, user in self._users.items()
+        }
+        rows.update(map(self._user_row, self._users.values()))
+        rows.update((ROLES + role.name, role.SerializeToString(deterministic=True)) for role in self._roles.values())
+        self.rights.cache_clear()
+        return [*rows.items(), self._state()]
 
     def _enable(self, _: AuthEnableRequest) -> list[Change]:
         if self.enabled:

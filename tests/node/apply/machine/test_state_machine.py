@@ -336,7 +336,7 @@ def test_all_fronts_hear_of_users_before_the_reply(machine: MachineUnderTest) ->
     machine.machine.load(frame(3, normal(batch(AuthDisableRequest(), user=OWN))))
     while not machine.machine.step():
         pass
-    told = (USERS_SEQUENCE, MORE, b"\0")
+    told = (USERS_SEQUENCE, MORE, b"\0\0")
     first, second = (list(replies(machine.machine.replies[front])) for front in (FRONT, FRONT + 1))
     assert (first[0], second) == (told, [told])
     assert first[1][:2] == (1, 0)

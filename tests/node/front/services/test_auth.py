@@ -83,7 +83,7 @@ class Front:
 
     def turn_users(self, on: bool) -> None:
         """Apply says so."""
-        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(USERS_SEQUENCE, 1, MORE) + bytes((on,)))
+        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(USERS_SEQUENCE, 2, MORE) + bytes((on, 0)))
 
     def call(self, path: str, request: Message, **metadata: str) -> None:
         head = Head({name: (value,) for name, value in metadata.items()})

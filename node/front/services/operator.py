@@ -1,0 +1,47 @@
+"""The front's Operator service: the catalog and replication. Apply checks that the caller has the root role."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from kvorum import errors, methods
+from kvorum.errors import Status
+from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.member import Caller, GuardedHandler, Member, guarded, too_large
+from kvorum.node.front.services.kv import parse_error
+from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.pb.operator_pb2 import ChangeRequest, DescribeRequest, ReplicateRequest
+from kvorum.pb.rpc_pb2 import HashKVRequest
+
+
+def unary(member: Member) -> dict[str, GuardedHandler]:
+    """The unary methods of kvorum.Operator by path."""
+    calls = member.calls
+
+    def handle(message_type: Any, op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        def read(barrier: bytes | Status = b"") -> None:
+            if isinstance(barrier, Status):
+                sink.fail(token, *barrier)
+            else:
+                calls.read(sink, token, op, message, LINEARIZABLE, caller.user)
+
+        if (status := parse_error(message_type, message)) is not None:
+            sink.fail(token, *status)
+        elif too_large(member.limits, message):
+            sink.fail(token, *errors.REQUEST_TOO_LARGE)
+        elif op < Op.RANGE:
+            calls.propose(sink, token, op, message, caller.user)
+        elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
+            calls.leader_reads.ask(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
+        else:
+            read()
+
+    table = {
+        methods.OPERATOR_DESCRIBE: (DescribeRequest, Op.DESCRIBE),
+        methods.OPERATOR_CHANGE: (ChangeRequest, Op.CATALOG_CHANGE),
+        methods.OPERATOR_REPLICATE: (ReplicateRequest, Op.REPLICATE),
+        methods.OPERATOR_HASH_KV: (HashKVRequest, Op.HASH_KV),
+    }
+    return {path: guarded(member, partial(handle, *row)) for path, row in table.items()}
