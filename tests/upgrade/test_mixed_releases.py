@@ -5,8 +5,10 @@ from urllib.request import urlopen
 
 import pytest
 
+from kvorum.pb.operator_pb2 import ChangeRequest
 from loadtest.harness.cluster import Cluster, RefusedError, ask
 from loadtest.harness.launcher import Kind
+from tests.calls import Api
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
 
 
@@ -42,6 +44,8 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         call("auth/user/add", {"name": "root", "password": "secret"})
         for address in cluster.addresses:
             assert ask(address, "/v3/auth/user/list", {}, 30)["users"] == ["root"]
+        with Api(current.address) as api:
+            assert 'capability "replication"' in api.status(ChangeRequest(action="LINK", new_id=1, lineage=1)).message
         assert not any(member.logged("process failed") for member in cluster.members)
         with urlopen(f"http://{current.peer_address}/members", timeout=30) as response:
             assert response.headers["X-Kvorum-Requires"] == "auth"

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -55,6 +56,16 @@ def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
                 wait_until(lambda: member.logged("migrated the store"), "the migration", 30)
             member.stop()
         assert list(member.data_dir.glob("member/db/*.blob"))
+
+
+def test_format_4(tmp_path: Path) -> None:
+    """A replica of the format 3 data, by 0.5.0. One chunk of its last revision is in the store, the other in the WAL."""
+    unpack(FORMAT_1.with_name("format_4.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
+        assert hash_kv(member.address) == (4015535174, 58, 25)
+        found = api(DescribeRequest())
+        assert found.entry == CatalogEntry(id=2505740541258669264, lineage=7, state="REPLICA", epoch=3, version=2)
+        assert (found.keys, found.leased_keys, found.users.revision) == (11, 1, 2)
 
 
 def test_format_1(tmp_path: Path) -> None:
