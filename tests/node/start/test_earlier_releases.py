@@ -59,7 +59,7 @@ def test_formats_with_large_values(tmp_path: Path, number: int) -> None:
 
 
 def test_format_4(tmp_path: Path) -> None:
-    """A replica of the format 3 data, by 0.5.0. One chunk of its last revision is in the store, the other in the WAL."""
+    """A replica of the format 3 data, by 0.5.0. Its last revision is half in the store, half in the WAL."""
     unpack(FORMAT_1.with_name("format_4.tar.xz"), tmp_path)
     with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
         assert hash_kv(member.address) == (4015535174, 58, 25)
