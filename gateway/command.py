@@ -15,12 +15,16 @@ from kvorum.telemetry.log import Logger, LogSettings
 
 FLAGS: Final = (
     text("listen-addr", "Address to listen on for clients: host:port.", "127.0.0.1:23790"),
-    Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated members (host:port); http(s):// is ignored."),
+    Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated members: host:port or http(s) URLs."),
     text("discovery-srv", "Domain for DNS SRV discovery of the members, instead of --endpoints."),
     text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
     switch("insecure-discovery", "Accept SRV records without verification, including endpoints without TLS."),
     text("trusted-ca-file", "CA bundle (PEM) for verifying the certificates of discovered endpoints."),
     duration("retry-delay", "Delay before a failed endpoint is retried; 0 or less means 5m.", 60),
+    Flag("standby-endpoints", STRINGS, (), "Members of a replica cluster. Clients are sent to the active cluster."),
+    text("cacert", "CA bundle (PEM) of both clusters, for the readiness probes of --standby-endpoints."),
+    text("cert", "Client certificate (PEM) for readiness probes."),
+    text("key", "Private key (PEM) of the client certificate for readiness probes."),
 )
 START: Final = Command("start", "Start the gateway.", "kvorum.gateway.command:start", flags=FLAGS)
 ROOT: Final = Command("gateway", "The TCP gateway: forwards connections unchanged to the members.", commands=(START,))
@@ -40,6 +44,10 @@ def start(call: Invocation) -> int:
         insecure_discovery=flags["insecure-discovery"],
         trusted_ca_file=flags["trusted-ca-file"],
         retry_delay_s=flags["retry-delay"] / 1e9 if flags["retry-delay"] > 0 else DEFAULT_RETRY_DELAY_S,
+        standby_endpoints=daemon.trimmed(flags["standby-endpoints"]),
+        cacert=flags["cacert"],
+        cert=flags["cert"],
+        key=flags["key"],
     )
     log = Logger.open(LogSettings())
     log.info("Running: ", args=sys.argv)

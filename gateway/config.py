@@ -27,6 +27,10 @@ class GatewayConfig:
     insecure_discovery: bool
     trusted_ca_file: str
     retry_delay_s: float
+    standby_endpoints: tuple[str, ...] = ()
+    cacert: str = ""
+    cert: str = ""
+    key: str = ""
 
 
 class Listen(NamedTuple):
@@ -39,6 +43,23 @@ class Listen(NamedTuple):
 def read_endpoints(texts: Sequence[str]) -> tuple[Endpoint, ...]:
     """Parse --endpoints, each `host:port` or a URL. Raises StartFailed."""
     return tuple(_read_endpoint(text) for text in texts)
+
+
+def read_standby(config: GatewayConfig) -> tuple[Endpoint, ...]:
+    """Parse --standby-endpoints and check the flags that go with it. Raises StartFailed."""
+    standby = read_endpoints(config.standby_endpoints)
+    if not standby:
+        if config.cacert or config.cert or config.key:
+            raise StartFailed("--cacert, --cert and --key are for readiness probes, which require --standby-endpoints")
+        return ()
+    if config.discovery_srv or not config.endpoints:
+        raise StartFailed("--standby-endpoints requires --endpoints, and cannot be combined with --discovery-srv")
+    if bool(config.cert) != bool(config.key):
+        raise StartFailed("--cert and --key must be given together")
+    for endpoint in read_endpoints(config.endpoints):
+        if endpoint in standby:
+            raise StartFailed(f"{endpoint} is in both --endpoints and --standby-endpoints")
+    return standby
 
 
 def _read_endpoint(text: str) -> Endpoint:

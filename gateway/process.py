@@ -15,16 +15,20 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.gateway.balance import Balancer, Endpoint
-from kvorum.gateway.config import GatewayConfig, Listen, check_endpoints, read_endpoints, read_listen_addr
+from kvorum.gateway.clusters import Clusters, Readiness
+from kvorum.gateway.config import GatewayConfig, Listen, check_endpoints, read_endpoints, read_listen_addr, read_standby
 from kvorum.gateway.dial import NO_ROOM, Dialer, prepare
 from kvorum.gateway.relay import Relay
 from kvorum.net.listeners import bind_tcp, listen_failed, tcp_place
 from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.runtime.systemd import notify_ready, notify_stopping
 from kvorum.telemetry.log import Logger
+
+if TYPE_CHECKING:
+    from kvorum.gateway.probes import Prober
 
 BACKLOG: Final = 4096
 """The listen backlog, which the kernel caps at net.core.somaxconn."""
@@ -40,6 +44,10 @@ FULL_RETRY_S: Final = 1.0
 
 ACCEPTS_PER_TURN: Final = 64
 EVENTS_PER_TURN: Final = 512
+
+HOLD_S: Final = 10.0
+"""How long a new connection waits for a ready member. Closing it would cost a gRPC client a second or more of reconnect
+backoff; the client's own connect timeout is 20 s."""
 
 STOP_S: Final = 5.0
 """Time to flush buffered data after SIGTERM."""
@@ -76,7 +84,9 @@ class Gateway:
         on_ready: Callable[[], None],
         on_stopping: Callable[[], None],
         now: Callable[[], float] = time.monotonic,
+        prober: "Prober | None" = None,
     ) -> None:
+        """With a `prober`, readiness instead of reachability decides which endpoints are in rotation."""
         self._listener = listener
         self._listener_fd = listener.fileno()
         self._balance = balance
@@ -96,6 +106,12 @@ class Gateway:
         self._resume_s = -math.inf
         self._told_that_none_is_active = False
         self._signals: list[int] = []
+        self._prober = prober
+        self._held: deque[tuple[float, socket.socket]] = deque()
+        """Clients that wait for a ready member, with their deadlines. They are also in `_dialing`."""
+        if prober is not None:
+            epoll.register(prober.wake_fd, select.EPOLLIN)
+            self._rotate(prober.clusters)
 
     def run(self) -> int:
         """Serve until a signal and return its number. The handlers stay installed, so later signals are harmless."""
@@ -126,8 +142,10 @@ class Gateway:
         """Wait for events until `until_s` at the latest, and handle them."""
         relay, dialer = self._relay, self._dialer
         due_s = until_s
-        if dialer.pending or self._probes or not self._accepting:
+        if dialer.pending or self._probes or self._held or not self._accepting:
             due_s = min(due_s, dialer.due_s, self._probes[0][0] if self._probes else math.inf)
+            if self._held:
+                due_s = min(due_s, self._held[0][0])
             if not self._accepting and self._resume_s > -math.inf:
                 due_s = min(due_s, self._resume_s)
         timeout_s = -1.0 if due_s == math.inf else max(due_s - self._now(), 0.0)
@@ -142,9 +160,14 @@ class Gateway:
                 self._accept()
             elif fd == dialer.wake_fd:
                 dialer.on_lookups()
+            elif self._prober is not None and fd == self._prober.wake_fd:
+                for result in self._prober.results():
+                    self._on_readiness(*result)
         if due_s < math.inf:
             dialer.on_time()
             self._probe()
+            while self._held and self._held[0][0] <= self._now():
+                self._reject(self._held.popleft()[1])
         dialer.settle()
         relay.close_dead()
         if not self._accepting and not self._signals:
@@ -202,10 +225,10 @@ class Gateway:
         """Pick and dial an endpoint for the client."""
         place = self._balance.pick()
         if place is None:
-            if not self._told_that_none_is_active:
-                self._told_that_none_is_active = True
-                self._log.error("no active endpoint; closing client connections")
-            self._dismiss(client)
+            if self._prober is None:
+                self._reject(client)
+            else:
+                self._held.append((self._now() + HOLD_S, client))
             return
         endpoint = self._balance.endpoints[place]
         self._dialer.dial(endpoint.host, endpoint.port, partial(self._dialed, client, place))
@@ -216,6 +239,9 @@ class Gateway:
         if client not in self._dialing:  # shutting down
             if backend is not None:
                 backend.close()
+        elif backend is not None and self._prober is not None and place not in self._prober.clusters.current:
+            backend.close()  # dialed before a switch
+            self._serve(client)
         elif backend is not None:
             self._dialing.remove(client)
             try:
@@ -226,10 +252,36 @@ class Gateway:
             self._log.error("cannot dial an endpoint", address=str(self._balance.endpoints[place]), error=error)
             self._dismiss(client)
         else:
-            if self._balance.deactivate(place):
+            if self._prober is not None:
+                self._on_readiness(place, Readiness.FAILING, error)
+            elif self._balance.deactivate(place):
                 self._probes.append((self._now() + self._retry_delay_s, place))
                 self._tell_inactive("deactivated endpoint", place, error)
             self._serve(client)
+
+    def _on_readiness(self, index: int, readiness: Readiness, reason: str) -> None:
+        assert self._prober is not None
+        if self._prober.report(index, readiness, reason):
+            self._relay.drop_all()
+        self._rotate(self._prober.clusters)
+
+    def _rotate(self, clusters: Clusters) -> None:
+        """Put exactly the usable members in rotation, and connect the clients that waited for one."""
+        for index in range(len(self._balance.endpoints)):
+            if clusters.usable(index):
+                self._balance.activate(index)
+            else:
+                self._balance.deactivate(index)
+        if clusters.serving:
+            self._told_that_none_is_active = False
+            while self._held:
+                self._serve(self._held.popleft()[1])
+
+    def _reject(self, client: socket.socket) -> None:
+        if not self._told_that_none_is_active:
+            self._told_that_none_is_active = True
+            self._log.error("no active endpoint; closing client connections")
+        self._dismiss(client)
 
     def _dismiss(self, client: socket.socket) -> None:
         self._dialing.remove(client)
@@ -267,6 +319,7 @@ class Gateway:
         self._listener.close()
         for client in list(self._dialing):
             self._dismiss(client)
+        self._held.clear()
         self._relay.end_all()
         self._relay.close_dead()
         until_s = self._now() + STOP_S
@@ -314,6 +367,7 @@ def look_up(host: str) -> list[str]:
 
 def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
+    standby = read_standby(config)
     endpoints: tuple[Endpoint, ...] = ()
     if config.discovery_srv:
         from kvorum.gateway.discovery import discover  # imports a large, rarely needed library
@@ -324,9 +378,18 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
         endpoints = discover(config, srv_records, verify, log)
     if not endpoints and (config.endpoints_given or not config.discovery_srv):
         endpoints = read_endpoints(config.endpoints)
+    endpoints += standby
     at = read_listen_addr(config.listen_addr, look_up)
     found = check_endpoints(endpoints, config.listen_addr, at, look_up, is_own_address)
-    limits = room(raise_fd_limit())
+    fds_max = raise_fd_limit()
+    prober = None
+    if standby:
+        from kvorum.gateway import probes  # imports TLS and HTTP, which relaying does not need
+
+        clusters = Clusters(len(config.endpoints), len(standby))
+        prober = probes.Prober(clusters, probes.connections(config, endpoints, log), log)
+        fds_max -= len(endpoints)
+    limits = room(fds_max)
     listener = listen(at)
     epoll = select.epoll()
     dialer = Dialer(epoll, look_up, time.monotonic)
@@ -346,8 +409,19 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
 
     on_stopping = partial(notify_stopping, environ, log)
     gateway = Gateway(
-        listener, balance, dialer, relay, epoll, limits.connections, config.retry_delay_s, log, on_ready, on_stopping
+        listener,
+        balance,
+        dialer,
+        relay,
+        epoll,
+        limits.connections,
+        config.retry_delay_s,
+        log,
+        on_ready,
+        on_stopping,
+        prober=prober,
     )
     gc.freeze()
-    gc.disable()  # nothing here makes cycles
+    if prober is None:
+        gc.disable()  # only the exceptions of failed probes can make cycles
     return gateway.run()

@@ -124,11 +124,15 @@ class Relay:
             if self.sides.get(side.fd) is side and not side.ended:
                 self._end(side)
 
-    def close(self) -> None:
-        """Close everything now."""
+    def drop_all(self) -> None:
+        """Close all connections without waiting for buffered data."""
         for side in list(self.sides.values()):
             if self.sides.get(side.fd) is side:
                 self._close(side)
+
+    def close(self) -> None:
+        """Close everything now."""
+        self.drop_all()
         self.close_dead()
         for pipe in (self._shared, *self._free):
             _close_pipe(pipe)

@@ -1,0 +1,80 @@
+"""Decides from readiness probes which of two clusters gets the gateway's connections (--standby-endpoints).
+
+The gateway uses one cluster at a time. It switches when that has no ready member and the other has one, so an election
+or an aborted cutover costs no connection.
+"""
+
+from enum import Enum
+from typing import Final
+
+READY_INTERVAL_S: Final = 0.2
+"""Between probes of a ready member in use. It bounds the time to notice a freeze."""
+
+SEARCH_INTERVAL_S: Final = 0.05
+"""Between probes while no member is usable. It bounds the time to notice a promotion."""
+
+UNREADY_INTERVAL_S: Final = 1.0
+"""Between probes of an unready member while others serve."""
+
+STANDBY_INTERVAL_S: Final = 10.0
+"""Between probes of the other cluster while this one serves. They reveal a wrong configuration before a cutover."""
+
+
+class Readiness(Enum):
+    """The result of a member's last probe."""
+
+    UNKNOWN = "unknown"
+    READY = "ready"
+    INACTIVE = "inactive"
+    """Its keyspace is a replica, frozen or retired."""
+    FAILING = "failing"
+
+
+class Clusters:
+    """The members of two clusters, identified by index: first those of --endpoints, then the standby's."""
+
+    def __init__(self, members: int, standby_members: int) -> None:
+        self.current = range(members)
+        """The members of the cluster in use."""
+        self._other = range(members, members + standby_members)
+        self._readiness = [Readiness.UNKNOWN] * (members + standby_members)
+        self._other_is_stale = False
+        """The other cluster was left and has not reported itself inactive since. After a failover it may return, still
+        active, with old data."""
+
+    def usable(self, index: int) -> bool:
+        """Whether the member gets new connections."""
+        return index in self.current and self._readiness[index] is Readiness.READY
+
+    @property
+    def serving(self) -> bool:
+        """Whether any member is usable."""
+        return any(map(self.usable, self.current))
+
+    def interval_s(self, index: int) -> float:
+        """The time between the member's probes."""
+        if not self.serving:
+            return SEARCH_INTERVAL_S
+        if index in self._other:
+            return STANDBY_INTERVAL_S
+        return READY_INTERVAL_S if self.usable(index) else UNREADY_INTERVAL_S
+
+    def report(self, index: int, readiness: Readiness) -> bool:
+        """Record a probe's result. Returns whether the other cluster has come into use."""
+        self._readiness[index] = readiness
+        if index in self.current:
+            return False
+        if readiness is Readiness.INACTIVE:
+            self._other_is_stale = False
+        current = {self._readiness[member] for member in self.current}
+        if readiness is not Readiness.READY or current & {Readiness.READY, Readiness.UNKNOWN}:
+            return False
+        if self._other_is_stale and Readiness.INACTIVE not in current:
+            return False
+        self.current, self._other = self._other, self.current
+        self._other_is_stale = True
+        # The promotion applies to all members. Otherwise every client would reconnect to the first that reported it.
+        for member in self.current:
+            if self._readiness[member] is Readiness.INACTIVE:
+                self._readiness[member] = Readiness.READY
+        return True

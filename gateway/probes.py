@@ -1,0 +1,126 @@
+"""The gateway's readiness probes. Each member has a thread, so that TLS and HTTP stay out of the relay loop.
+
+A probe requests /health, which every etcd release serves without a user. Unlike a read, it also fails under the CORRUPT
+alarm that freezes etcd during a migration.
+"""
+
+import http.client
+import os
+import ssl
+import threading
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from kvorum.errors import NOT_ACTIVE
+from kvorum.gateway.balance import Endpoint
+from kvorum.gateway.clusters import Clusters, Readiness
+from kvorum.gateway.config import GatewayConfig
+from kvorum.runtime.exit import StartFailed
+from kvorum.telemetry.log import Logger
+from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile, client_context
+
+PATH: Final = "/health?exclude=NOSPACE"
+"""A full cluster still serves reads, and the deletes that free space."""
+
+TIMEOUT_S: Final = 2.0
+
+BODY_BYTES: Final = 1024
+"""No more of a response is read."""
+
+
+def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
+    """A member's readiness, and the reason unless it is ready. The connection stays open if possible."""
+    reused = connection.sock is not None
+    try:
+        connection.request("GET", PATH)
+        with connection.getresponse() as response:
+            body = response.read(BODY_BYTES).decode(errors="replace").strip()
+            if not response.isclosed():
+                connection.close()
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        connection.close()
+        if reused and not isinstance(error, TimeoutError):
+            return probe(connection)  # the member may have closed an idle connection
+        return Readiness.FAILING, str(error)
+    if response.status == http.client.OK:
+        return Readiness.READY, ""
+    for status in NOT_ACTIVE:
+        if status.message in body:
+            return Readiness.INACTIVE, status.message
+    return Readiness.FAILING, f"status {response.status}: {body}"
+
+
+def connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger) -> list[http.client.HTTPConnection]:
+    """An unopened connection for the probes of each endpoint. Raises StartFailed."""
+    files = (config.cacert, config.cert, config.key)
+    ca, certificate, key = (Path(file) if file else None for file in files)
+
+    def load() -> ssl.SSLContext:
+        return client_context(ca=ca, certificate=certificate, key=key, alpn=("http/1.1",))
+
+    try:
+        load()
+    except UnusableFile as error:
+        raise StartFailed(str(error)) from None
+    made: list[http.client.HTTPConnection] = []
+    for text, endpoint in zip((*config.endpoints, *config.standby_endpoints), endpoints, strict=True):
+        if text.startswith("https://") or (any(files) and not text.startswith("http://")):
+            context = ReloadingContext(Reloadable(files, load, log))
+            made.append(http.client.HTTPSConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S, context=context))
+        else:
+            made.append(http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=TIMEOUT_S))
+    return made
+
+
+class Prober:
+    """Probes the members of `clusters` until the process exits.
+
+    The event loop takes `results` when `wake_fd` is readable, and passes each to `report`.
+    """
+
+    def __init__(self, clusters: Clusters, members: Sequence[http.client.HTTPConnection], log: Logger) -> None:
+        self.clusters = clusters
+        self.wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._log = log
+        self._addresses = [str(Endpoint(member.host, member.port)) for member in members]
+        self._logged = [Readiness.UNKNOWN] * len(members)
+        self._results: deque[tuple[int, Readiness, str]] = deque()
+        self._intervals_s = [clusters.interval_s(index) for index in range(len(members))]
+        self._due = [threading.Event() for _ in members]
+        for index, member in enumerate(members):
+            threading.Thread(target=self._run, args=(index, member), daemon=True).start()
+
+    def results(self) -> Iterator[tuple[int, Readiness, str]]:
+        """(member, readiness, reason) of the probes that have finished."""
+        os.eventfd_read(self.wake_fd)
+        while self._results:
+            yield self._results.popleft()
+
+    def report(self, index: int, readiness: Readiness, reason: str) -> bool:
+        """Record and log a result, and reschedule the probes. Returns whether the other cluster has come into use."""
+        clusters = self.clusters
+        switched = clusters.report(index, readiness)
+        if readiness is not self._logged[index]:
+            self._logged[index] = readiness
+            if readiness is Readiness.READY:
+                self._log.info("endpoint is ready", address=self._addresses[index], in_use=clusters.usable(index))
+            else:
+                write = self._log.info if readiness is Readiness.INACTIVE else self._log.warn
+                write("endpoint is not ready", address=self._addresses[index], reason=reason)
+        if switched:
+            self._log.warn("switched to the other cluster", endpoints=[self._addresses[i] for i in clusters.current])
+        for member, before_s in enumerate(self._intervals_s):
+            self._intervals_s[member] = clusters.interval_s(member)
+            if self._intervals_s[member] < before_s:
+                self._due[member].set()
+        return switched
+
+    def _run(self, index: int, connection: http.client.HTTPConnection) -> None:
+        due = self._due[index]
+        while True:
+            due.clear()
+            self._results.append((index, *probe(connection)))
+            os.eventfd_write(self.wake_fd, 1)
+            due.wait(self._intervals_s[index])
