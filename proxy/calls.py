@@ -7,10 +7,16 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
+from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.interfaces import Call, Transport
+from kvorum.client.transport.standby import MARGIN_S
 from kvorum.client.transport.upstream import PATIENCE_S
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, ApiError, Code, Status
 from kvorum.methods import CAMPAIGN, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
+from kvorum.pb.election_pb2 import CampaignRequest
+from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 from kvorum.wire import grpc
@@ -132,6 +138,7 @@ class Relay:
         self._message: bytes | None = None
         self._response_filter: ResponseFilter | None = None
         self._cancelled = False
+        self._replied = False
         self._call: ClientStream | None = None
 
     def on_message(self, message: bytes) -> None:
@@ -195,6 +202,7 @@ class Relay:
 
     def on_reply(self, message: bytes) -> None:
         """One reply from upstream."""
+        self._replied = True
         if self._response_filter is not None:
             try:
                 message = self._response_filter.reply(message)
@@ -213,7 +221,8 @@ class Relay:
             return
         unsent = call.connection is None
         unanswered = call.head is None and self.path in REPEATABLE_STREAMS
-        if code == Code.UNAVAILABLE and (unsent or unanswered) and self._may_repeat():
+        rejected = text in NOT_ACTIVE and self._can_move()
+        if code == Code.UNAVAILABLE and (unsent or unanswered or rejected) and self._may_repeat():
             self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
             if self._response_filter is not None:
@@ -250,6 +259,18 @@ class Relay:
             self._ask()
         elif self._response_filter is not None:
             self._response_filter.end(Code.CANCELLED)
+
+    def _can_move(self) -> bool:
+        """Whether the call can start again at the active cluster."""
+        if self._replied or (self._deadline_at is not None and self._loop.time() + MARGIN_S >= self._deadline_at):
+            return False
+        if self.path not in (LOCK, CAMPAIGN):
+            return self.path in REPEATABLE_STREAMS
+        # It may have written its key. With the same lease a retry finds that key; with a new one it queues behind it.
+        try:
+            return bool((LockRequest if self.path == LOCK else CampaignRequest).FromString(self._message or b"").lease)
+        except DecodeError:
+            return False
 
     def _may_repeat(self) -> bool:
         now = self._loop.time()

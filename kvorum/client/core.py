@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum.client.api import Method, StreamingMethod
 from kvorum.client.credentials import ANYWHERE
 from kvorum.client.exceptions import (
+    NOT_ACTIVE,
     NOT_APPLIED,
     TOKEN_REFUSED,
     Closed,
@@ -32,6 +33,7 @@ from kvorum.client.settings import PythonLog, Settings, log
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, parse_endpoint
 from kvorum.client.transport.health import FailureDetector
 from kvorum.client.transport.replies import unreadable
+from kvorum.client.transport.standby import MARGIN_S
 from kvorum.client.transport.upstream import AwaitableCall, DialOptions, Upstream
 from kvorum.errors import AUTH_NOT_ENABLED, Code
 from kvorum.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
@@ -191,7 +193,8 @@ class Core:
                 continue
             doubt = outcome.sent and path not in IDEMPOTENT and may_be_applied(code, text)
             again = text in NOT_APPLIED or (code == Code.UNAVAILABLE and not doubt)
-            if again and endpoint is None and (give_up_at is None or upstream.now() + pause_s < give_up_at):
+            needed_s = pause_s + MARGIN_S if text in NOT_ACTIVE else pause_s
+            if again and endpoint is None and (give_up_at is None or upstream.now() + needed_s < give_up_at):
                 if outcome.head is not None:
                     refusal = outcome
                 if len(self._settings.endpoints) > 1 and outcome.sent:

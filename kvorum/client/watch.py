@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum.client import api, values
 from kvorum.client.exceptions import (
+    NOT_ACTIVE,
     TOKEN_REFUSED,
     Busy,
     Closed,
@@ -104,6 +105,8 @@ class AsyncWatchReplies:
         self._call: OpenCall | None = None
         self._pause_s = 0.0
         self._refusals = 0
+        self._rejection = ""
+        """The error of an inactive cluster, if one has rejected the watch since it was last established."""
         self._token: str | None = None
         self._held: rpc.WatchResponse | None = None
         """The fragments of a response received so far."""
@@ -128,15 +131,17 @@ class AsyncWatchReplies:
         try:
             async with self._core.within(self._core.timeout_s):
                 if not self.next_revision:
-                    key = self._request.key or (b"\0" if self._request.range_end else b"")
-                    first = rpc.RangeRequest(key=key, limit=1, keys_only=True)
-                    self.next_revision = (await self._core.ask(api.RANGE, first)).header.revision + 1
+                    self.next_revision = await self._read_revision() + 1
                 if self._call is None:
                     await self._reopen()
         except TimeoutError as error:
             if isinstance(error, EtcdError):
                 raise
-            raise Unavailable("timed out establishing the watch", Code.UNAVAILABLE) from None
+            raise Unavailable(self._rejection or "timed out establishing the watch", Code.UNAVAILABLE) from None
+
+    async def _read_revision(self) -> int:
+        key = self._request.key or (b"\0" if self._request.range_end else b"")
+        return (await self._core.ask(api.RANGE, rpc.RangeRequest(key=key, limit=1, keys_only=True))).header.revision
 
     async def next(self) -> rpc.WatchResponse:
         """The next response, with complete revisions. Raises Closed after `close`. Cancelling it loses nothing."""
@@ -296,6 +301,9 @@ class AsyncWatchReplies:
         """One try; returns without a stream when it is worth another."""
         self._request.start_revision = self.next_revision = self.revision + 1
         self._quiet_at = 0.0
+        if self._refusals > 1:
+            # The new token may be from an inactive cluster. A read finds the active one and logs in there.
+            await self._read_revision()
         call = self._call = await self._core.stream(WATCH)
         if self._end is not None:  # it was closed meanwhile
             self._leave()
@@ -343,6 +351,7 @@ class AsyncWatchReplies:
             return None
         if reply.created:
             self._refusals = 0
+            self._rejection = ""
         return reply
 
     def _on_end(self, error: RpcError) -> None:
@@ -351,6 +360,8 @@ class AsyncWatchReplies:
         self._leave()
         if self._end is not None:
             return
+        if error.text in NOT_ACTIVE:
+            self._rejection = error.text
         if error.text in TOKEN_REFUSED:
             self._refused(error.code, error.text)
         elif self._core.fails_over(error.code, error.text):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.client.blocking.connection import ConnectionPool
-from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
+from kvorum.client.exceptions import NOT_ACTIVE, NOT_APPLIED, TOKEN_REFUSED, fault, may_be_applied, needs_failover
 from kvorum.client.interfaces import Deadline, Timeout, UnaryCore
 from kvorum.client.settings import Settings
 from kvorum.client.transport.endpoints import parse_endpoint
@@ -48,6 +48,9 @@ class FastPathCore:
         self._whole = whole
         self.direct = ConnectionPool(settings.endpoints, settings.context, settings.server_name, settings.limits)
         settings.on_sync = self.direct.replace
+        self._met_inactive = False
+        """An inactive cluster issues tokens that the active one rejects. Only the event loop searches for the active
+        one, so it then does all logins."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -104,6 +107,8 @@ class FastPathCore:
         identity = self._settings.identity
         if not identity.must_log_in:
             return True
+        if self._met_inactive:
+            return False
         answer = self.direct.ask(AUTHENTICATE, identity.login_request(), (), timeout_s, repeatable=True)
         if answer is None:
             return False
@@ -152,6 +157,7 @@ class FastPathCore:
         if text in TOKEN_REFUSED:
             return None
         if not doubt and (text in NOT_APPLIED or code == Code.UNAVAILABLE):
+            self._met_inactive |= text in NOT_ACTIVE
             direct.avoid(where)
             return None
         raise fault(code, text, where, doubt)

@@ -56,6 +56,10 @@ class EndpointSync:
             self._logger.warn("cannot get the members of the cluster", code=code, error=text)
             return
         endpoints = endpoints_of(response.members)
-        if endpoints and set(endpoints) != set(self._upstream.endpoints.all):
+        if endpoints:
+            self._upstream.search.with_standby(endpoints, self._replace)
+
+    def _replace(self, endpoints: Sequence[Endpoint]) -> None:
+        if set(endpoints) != set(self._upstream.endpoints.all):
             self._logger.info("synced endpoints with the member list", endpoints=[one.address for one in endpoints])
             self._upstream.replace(endpoints)

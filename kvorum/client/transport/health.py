@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.client.transport.endpoints import Endpoint
-from kvorum.client.transport.upstream import Upstream
 from kvorum.errors import Code
 from kvorum.methods import RANGE
 from kvorum.pb.rpc_pb2 import RangeRequest
+
+if TYPE_CHECKING:
+    from kvorum.client.transport.upstream import Upstream
 
 INTERVAL_S: Final = 2.0
 TIMEOUT_S: Final = 4.0

@@ -14,8 +14,10 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvorum.client.exceptions import NOT_ACTIVE
 from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health
 from kvorum.client.transport.replies import unreadable
+from kvorum.client.transport.standby import ActiveSearch
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
 from kvorum.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.wire import grpc
@@ -60,7 +62,7 @@ class PendingCall(UnaryClientCall):
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         if code and text == NOT_SUPPORTED_FOR_LEARNER.message and self.upstream.try_voter(self):
             return
-        if code != Code.UNAVAILABLE or self.done is None or not self.upstream.try_again(self):
+        if code != Code.UNAVAILABLE or self.done is None or not self.upstream.try_again(self, text):
             super().finish(code, text, trailers)
 
 
@@ -90,7 +92,7 @@ class AwaitableCall(PendingCall):
         return self.reply or b""
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
-        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.try_again(self)):
+        if self.done is None or (code == Code.UNAVAILABLE and self.upstream.try_again(self, text)):
             return
         self.done = None
         if not code and self.reply is None:
@@ -137,7 +139,15 @@ class AwaitableCall(PendingCall):
 class UpstreamStream(ClientStream):
     """A stream to a member. A message that its handler cannot read ends it: what follows could not be trusted."""
 
-    __slots__ = ()
+    __slots__ = ("endpoint", "search")
+
+    endpoint: Endpoint
+    search: ActiveSearch
+
+    def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
+        if text in NOT_ACTIVE:
+            self.search.on_rejection(self.endpoint)
+        super().finish(code, text, trailers)
 
     def on_message(self, message: bytes) -> None:
         handler = self.handler
@@ -175,6 +185,7 @@ class Upstream:
         self.changes = 0
         """How often another endpoint has come into use."""
         self._channel = self.channel(endpoints.current)
+        self.search = ActiveSearch(self)
 
     @property
     def connected(self) -> bool:
@@ -229,6 +240,7 @@ class Upstream:
         """A stream to the endpoint in use. When that is lost the handler gets UNAVAILABLE, and opens it again."""
         now = self.loop.time()
         stream = UpstreamStream(path, metadata or (), None if timeout_s is None else now + timeout_s, handler)
+        stream.endpoint, stream.search = self.endpoints.current, self.search
         self._channel.launch(stream, now)
         return stream
 
@@ -243,6 +255,7 @@ class Upstream:
     async def close(self) -> None:
         """End all calls with CANCELLED, and all connections."""
         self._closed = True
+        self.search.close()
         for timer in self._retiring.values():
             timer.cancel()
         for channel in [*self._channels.values(), *self._retiring]:
@@ -280,10 +293,15 @@ class Upstream:
         if self._closed:
             return
         before = self.endpoints.current
+        if ok:
+            self.search.inactive.discard(endpoint)
         if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_sick(endpoint):
             self._moved()
-            # Its calls and streams would hang, so they restart at the new endpoint.
-            self.channel(before).drop("the endpoint is unhealthy")
+            if before in self.search.inactive:
+                self.search.leave(before)
+            else:
+                # Its calls and streams would hang, so they restart at the new endpoint.
+                self.channel(before).drop("the endpoint is unhealthy")
 
     def avoid(self, endpoint: Endpoint) -> None:
         """Send new calls to another endpoint, if there is one. Calls in flight continue."""
@@ -320,10 +338,14 @@ class Upstream:
         ticket.channel = channel = self._channel if endpoint is None else self.channel(endpoint)
         channel.launch(ticket, now)
 
-    def try_again(self, ticket: PendingCall) -> bool:
-        """A call ended with UNAVAILABLE: whether it has been sent again."""
+    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
+        """A call ended with UNAVAILABLE: whether it will be retried."""
         if self._closed or ticket.pinned:
             return False
+        if text in NOT_ACTIVE:
+            self.search.on_rejection(self._endpoint_of.get(ticket.channel))
+            ticket.give_up_at = ticket.give_up_at or self.loop.time() + PATIENCE_S
+            return self.search.hold(ticket, text, ticket.give_up_at)
         if ticket.head is not None:
             # The member returned this error. Each other member is tried once.
             ticket.answers += 1

@@ -1,0 +1,163 @@
+"""Finds the active cluster among a transport's endpoints, and holds the calls that an inactive one has rejected.
+
+Such calls were not applied, so writes are retried too. Small probes do the search, however many calls wait for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from kvorum.client.exceptions import NOT_ACTIVE
+from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.transport.health import ANSWER_S, REQUEST, serves
+from kvorum.errors import Code
+from kvorum.methods import RANGE
+from kvorum.wire import grpc
+
+if TYPE_CHECKING:
+    from kvorum.client.transport.upstream import PendingCall, Upstream
+
+FIRST_INTERVAL_S: Final = 0.025
+LAST_INTERVAL_S: Final = 0.2
+"""Bounds of the backoff between rounds of probes."""
+
+HELD_BYTES: Final = 32 << 20
+CALL_BYTES: Final = 1024
+"""Limit on held calls, each counted as its request plus this overhead. Further calls fail with the rejection."""
+
+MARGIN_S: Final = 0.25
+"""A rejected call fails up to this long before its deadline, so that the caller sees the reason and not a timeout."""
+
+DRAIN_S: Final = 1.0
+"""Time for calls in flight at an inactive endpoint to get their rejection. Closing the connection earlier would leave
+their outcome unknown."""
+
+
+class ActiveSearch:
+    """The part of an Upstream that handles replicas, and frozen and retired clusters."""
+
+    def __init__(self, upstream: Upstream) -> None:
+        self._upstream = upstream
+        self._loop = upstream.loop
+        self.inactive: set[Endpoint] = set()
+        """Endpoints that have reported an inactive keyspace, and have not passed a probe since."""
+        self._standby: set[Endpoint] = set()
+        """Endpoints that have ever reported one."""
+        self._held: dict[PendingCall, asyncio.TimerHandle] = {}
+        self._held_bytes = 0
+        self._probing: set[Endpoint] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    def on_rejection(self, endpoint: Endpoint | None) -> None:
+        """The endpoint has rejected a call or stream: probe all endpoints."""
+        if endpoint is not None:
+            self._mark(endpoint)
+        if self._timer is None:
+            self._timer = self._loop.call_later(0, self._round, FIRST_INTERVAL_S)
+
+    def hold(self, call: PendingCall, text: str, until: float) -> bool:
+        """Retry the call once an endpoint serves, or fail it with `text` by `until`. False if a limit is reached."""
+        now = self._loop.time()
+        if call.deadline_at is not None:
+            until = min(until, call.deadline_at - min(MARGIN_S, (call.deadline_at - now) / 4))
+        if now >= until or self._held_bytes + _size(call) > HELD_BYTES:
+            return False
+        call.restart()
+        self._held_bytes += _size(call)
+        self._held[call] = self._loop.call_at(until, self._fail, call, Code.UNAVAILABLE, text)
+        return True
+
+    def leave(self, endpoint: Endpoint) -> None:
+        """Soon close the connection to an endpoint that stays inactive: a frozen cluster keeps its watches open."""
+
+        def drop() -> None:
+            if endpoint in self.inactive and endpoint != self._upstream.endpoints.current:
+                self._upstream.channel(endpoint).drop("another cluster is active")
+
+        self._loop.call_later(DRAIN_S, self._probe, endpoint, lambda _serving: drop())
+
+    def with_standby(self, listed: Sequence[Endpoint], done: Callable[[tuple[Endpoint, ...]], object]) -> None:
+        """Pass `done` the endpoints to use after a member list, which must not displace those of the other cluster."""
+        known = self._upstream.endpoints.all
+        unlisted = [endpoint for endpoint in known if endpoint not in listed]
+        pending = {*listed, *unlisted}
+
+        def probed(endpoint: Endpoint, _serving: bool) -> None:
+            pending.remove(endpoint)
+            if pending:
+                return
+            if self.inactive.intersection(listed):
+                done(tuple(known))
+            else:
+                done((*listed, *(one for one in unlisted if one in self._standby)))
+
+        if not unlisted:
+            done(tuple(listed))
+            return
+        for endpoint in pending:
+            self._probe(endpoint, partial(probed, endpoint))
+
+    def close(self) -> None:
+        """Stop probing, and cancel the held calls."""
+        self._closed = True
+        for call in list(self._held):
+            self._fail(call, Code.CANCELLED, "grpc: the client connection is closing")
+
+    def _mark(self, endpoint: Endpoint) -> None:
+        self.inactive.add(endpoint)
+        self._standby.add(endpoint)
+        self._upstream.endpoints.on_sick(endpoint)
+
+    def _probe(self, endpoint: Endpoint, done: Callable[[bool], None]) -> None:
+        def answered(code: int, text: str, _message: bytes) -> None:
+            serving = serves(code, text)
+            if serving:
+                self.inactive.discard(endpoint)
+            elif text in NOT_ACTIVE:
+                self._mark(endpoint)
+            if not self._closed:
+                done(serving)
+
+        if not self._closed:
+            self._upstream.channel(endpoint).call(RANGE, REQUEST, answered, None, ANSWER_S)
+
+    def _round(self, interval_s: float) -> None:
+        self._timer = self._loop.call_later(interval_s, self._next_round, min(2 * interval_s, LAST_INTERVAL_S))
+        for endpoint in self._upstream.endpoints.all:
+            if endpoint not in self._probing:
+                self._probing.add(endpoint)
+                self._probe(endpoint, partial(self._on_probe, endpoint))
+
+    def _next_round(self, interval_s: float) -> None:
+        self._timer = None
+        if self._held:
+            self._round(interval_s)
+
+    def _on_probe(self, endpoint: Endpoint, serving: bool) -> None:
+        self._probing.remove(endpoint)
+        if not serving:
+            return
+        upstream = self._upstream
+        upstream.on_probe(endpoint, True)
+        for call in list(self._held):
+            self._release(call)
+            if not call.finished:  # its caller may have cancelled it
+                call.channel = upstream.channel(upstream.endpoints.current)
+                call.channel.launch(call, self._loop.time())
+
+    def _release(self, call: PendingCall) -> None:
+        self._held.pop(call).cancel()
+        self._held_bytes -= _size(call)
+
+    def _fail(self, call: PendingCall, code: int, text: str) -> None:
+        self._release(call)
+        call.pinned = True  # prevents another retry
+        call.finish(code, text, grpc.NO_METADATA)
+
+
+def _size(call: PendingCall) -> int:
+    return len(call.message or b"") + CALL_BYTES
