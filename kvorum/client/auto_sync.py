@@ -29,9 +29,10 @@ async def follow_members(core: Core, settings: Settings, interval_s: float) -> N
                 if endpoint.secure in (None, uses_tls)  # the member list must not turn TLS off
             )
             if await _reaches_cluster(core, endpoints, response.header.cluster_id):
-                merged: asyncio.Queue[tuple[Endpoint, ...]] = asyncio.Queue()
-                core.upstream.search.with_standby(endpoints, merged.put_nowait)
-                endpoints = await merged.get()
+                if not set(settings.endpoints) <= set(endpoints):
+                    merged: asyncio.Queue[tuple[Endpoint, ...]] = asyncio.Queue()
+                    core.upstream.search.with_standby(endpoints, merged.put_nowait)
+                    endpoints = await merged.get()
                 core.upstream.replace(endpoints)
                 if settings.on_sync is not None:
                     settings.on_sync(endpoints)

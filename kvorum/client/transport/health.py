@@ -37,7 +37,7 @@ def serves(code: int, text: str) -> bool:
 
 
 class HealthProber:
-    """Probes all endpoints of an upstream while it has more than one: with one there is nothing to choose."""
+    """Probes all endpoints of an upstream while it has more than one, or one that was inactive."""
 
     def __init__(self, upstream: Upstream) -> None:
         self._upstream = upstream
@@ -54,7 +54,7 @@ class HealthProber:
         self._timer = self._loop.call_later(INTERVAL_S, self._round)
         upstream = self._upstream
         endpoints = upstream.endpoints.all
-        if len(endpoints) < 2:
+        if len(endpoints) < 2 and not upstream.search.inactive:
             return
         for endpoint in endpoints:
             if endpoint not in self._asked:

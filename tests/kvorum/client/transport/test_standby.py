@@ -1,0 +1,96 @@
+"""Calls that an inactive cluster rejects, through a transport and a proxy's relays, with scripted members."""
+
+import asyncio
+from unittest.mock import patch
+
+from kvorum.client.transport import standby
+from kvorum.errors import IS_FROZEN, IS_REPLICA, Code
+from kvorum.methods import LOCK, PUT, RANGE, WATCH
+from kvorum.pb.lock_pb2 import LockRequest
+from tests.proxy.fake_member import Ended, ask, until, with_members
+from tests.proxy.test_calls import front_of
+
+
+def reject(member, status):
+    member.act = lambda connection, stream_id, path, message: connection.fail(stream_id, *status)
+
+
+@with_members(2)
+async def test_a_write_waits_for_the_promotion_and_is_sent_once_more(upstream, source, replica):
+    reject(source, IS_FROZEN)
+    reject(replica, IS_REPLICA)
+    watch = Ended()
+    upstream.open(WATCH, watch)
+    write = asyncio.create_task(ask(upstream, PUT))
+    await until(lambda: replica.calls.count(RANGE) > 1)
+    with patch.object(standby, "DRAIN_S", 0.01):
+        replica.act = replica.reply
+        assert await write == (0, replica.address.encode() + b" x")
+    assert (source.calls.count(PUT), replica.calls.count(PUT)) == (1, 1)
+    assert await watch.end == (Code.UNAVAILABLE, "another cluster is active")
+
+
+@with_members(1)
+async def test_the_caller_sees_the_rejection_before_its_deadline(upstream, replica):
+    await ask(upstream, RANGE)
+    reject(replica, IS_REPLICA)
+    assert await ask(upstream, PUT, timeout_s=1) == (Code.UNAVAILABLE, IS_REPLICA.message.encode())
+
+
+@with_members(1)
+async def test_held_bytes_are_limited(upstream, source):
+    reject(source, IS_FROZEN)
+    with patch.object(standby, "HELD_BYTES", 3000):
+        held, excess = (asyncio.create_task(ask(upstream, PUT, bytes(1000))) for _ in range(2))
+        assert await excess == (Code.UNAVAILABLE, IS_FROZEN.message.encode())
+    source.act = source.reply
+    assert (await held)[0] == Code.OK
+
+
+@with_members(1)
+async def test_a_cancelled_write_is_not_retried(upstream, source):
+    async def write():
+        await upstream.ask(PUT, b"", (), upstream.now(), None)
+
+    reject(source, IS_FROZEN)
+    cancelled, other = asyncio.create_task(write()), asyncio.create_task(write())
+    await until(lambda: RANGE in source.calls)
+    cancelled.cancel()
+    source.act = source.reply
+    await other
+    assert cancelled.cancelled()
+    assert source.calls.count(PUT) == 3
+
+
+@with_members(3)
+async def test_a_member_list_does_not_displace_the_other_cluster(upstream, source, removed, replica):
+    reject(replica, IS_REPLICA)
+    results = asyncio.Queue()
+    upstream.search.with_standby([source.endpoint], results.put_nowait)
+    assert await results.get() == (source.endpoint, replica.endpoint)
+    upstream.search.with_standby([replica.endpoint], results.put_nowait)
+    assert await results.get() == (source.endpoint, removed.endpoint, replica.endpoint)
+
+
+async def rejected_lock(front, source, lease):
+    ended = Ended()
+    call = front.channel.open(LOCK, ended)
+    call.send(LockRequest(name=b"a", lease=lease).SerializeToString())
+    call.half_close()
+    await until(lambda: source.ears and source.ears[0].messages)
+    source.streams[0].end(*IS_FROZEN)
+    return ended
+
+
+@with_members(1)
+async def test_a_lock_without_a_lease_is_not_retried(upstream, source):
+    async with front_of(upstream) as front:
+        assert await (await rejected_lock(front, source, 0)).end == IS_FROZEN
+
+
+@with_members(1)
+async def test_a_lock_with_a_lease_is_retried(upstream, source):
+    async with front_of(upstream) as front:
+        await rejected_lock(front, source, 7)
+        await until(lambda: len(source.ears) == 2 and source.ears[1].messages)
+        assert source.ears[1].messages == source.ears[0].messages
