@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from ssl import SSLContext
 
+    from kvorum import TLS
+
 _SAMPLE: Final = re.compile(r'([a-zA-Z_:][\w:]*)(?:\{((?:[^"}]|"(?:\\.|[^"\\])*")*)\})?\s+(\S+)')
 _LABEL: Final = re.compile(r'(\w+)="((?:\\.|[^"\\])*)"')
 
@@ -41,6 +43,18 @@ def total(samples: Iterable[Sample], name: str, **labels: str) -> float:
     """The sum of a series over all labels that are not given."""
     wanted = labels.items()
     return sum([one.value for one in samples if one.name == name and wanted <= one.labels.items()])
+
+
+def http_context(tls: TLS | None) -> SSLContext | None:
+    """The context for `read_metrics`. A client's own context negotiates HTTP/2, which etcd then insists on."""
+    if tls is None:
+        return None
+    from pathlib import Path
+
+    from kvorum.wire.tls import client_context
+
+    ca, certificate, key = (Path(file) if file else None for file in (tls.ca, tls.certificate, tls.key))
+    return client_context(ca=ca, certificate=certificate, key=key, verify=tls.verify, alpn=("http/1.1",))
 
 
 def read_metrics(endpoint: str, context: SSLContext | None, timeout_s: float) -> list[Sample]:

@@ -16,7 +16,7 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.cli.quoting import quoted
-from kvorum.ctl.metrics import read_metrics, total
+from kvorum.ctl.metrics import http_context, read_metrics, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
 from kvorum.runtime.platforms import signals_blocked
@@ -278,7 +278,7 @@ async def _see_that_it_is_empty(client: AsyncClient, prefix: str) -> None:
 
 def _memory(session: Session, when: str) -> float:
     """What the first endpoint's member takes."""
-    context = session.access["tls"].context() if session.tls is not None else None
+    context = http_context(session.access["tls"])
     try:
         found = total(read_metrics(session.endpoints[0], context, METRICS_S), MEMORY)
     except OSError:

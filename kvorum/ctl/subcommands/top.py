@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.cli.tables import size
 from kvorum.cli.terminal import columns, supports_escapes
-from kvorum.ctl.metrics import Sample, read_metrics, total
+from kvorum.ctl.metrics import Sample, http_context, read_metrics, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.signals import Stopped, stoppable
 from kvorum.ctl.subcommands.endpoints import confirm
@@ -94,7 +94,7 @@ class _Members:
         self._names = names
         self._pool = ThreadPoolExecutor(len(names))
         access: dict[str, Any] = session.access
-        self._context = access["tls"].context() if access["tls"] is not None else None
+        self._context = http_context(access["tls"])
 
     def read(self) -> list[MemberSample]:
         return list(self._pool.map(self._read, [endpoint for _, endpoint in self._names]))
