@@ -123,6 +123,61 @@ def _group(name: str, help: str, *commands: Command, flags: tuple[Flag, ...] = (
     return Command(name, help, commands=commands, flags=flags)
 
 
+SOURCE: Final = (
+    Flag("source", STRINGS, (), "Comma-separated gRPC endpoints of the source's members (etcd or kvorum)."),
+    text("source-cacert", "CA bundle for verifying the source's certificates."),
+    text("source-cert", "TLS client certificate file for the source (mTLS)."),
+    text("source-key", "TLS private key file for --source-cert."),
+    text("source-user", "User of the source, as NAME or NAME:PASSWORD; it needs the root role."),
+    text("source-password", "Password for --source-user."),
+)
+"""Like the global flags, these have environment variables."""
+_YES: Final = switch("yes", "Do not ask for confirmation.")
+
+
+def _replica(name: str, help: str, *flags: Flag, json: bool = False) -> Command:
+    formats = ("simple", "json") if json else ("simple",)
+    return Command(name, help, f"kvorum.ctl.subcommands.replica:{name}", flags=flags, formats=formats)
+
+
+REPLICA: Final = _group(
+    "replica",
+    "Replicate etcd or kvorum to the cluster at --endpoints, and switch over to it.",
+    _replica(
+        "follow",
+        "Copy every revision of the source until stopped or promoted.",
+        *SOURCE,
+        text("listen-metrics", "HOST:PORT on which to serve Prometheus metrics."),
+    ),
+    _replica("status", "Print the state, epoch, revisions, lag and last verified hash.", json=True),
+    _replica(
+        "cutover",
+        "Freeze the source and promote the replica, without losing a write.",
+        *SOURCE,
+        text("stop-source", "Shell command that stops every etcd member for good; the default is to prompt."),
+        Flag("freeze-timeout", DURATION, 2 * _S, "Abort if the final copy from a kvorum source takes longer."),
+        switch("dry-run", "Run the checks and change nothing."),
+        json=True,
+    ),
+    _replica(
+        "abort",
+        "Return an interrupted cutover to the source.",
+        *SOURCE,
+        switch("force", "Thaw the source although the replica is lost. Fence the replica first."),
+        _YES,
+    ),
+    _replica(
+        "promote",
+        "Fail over to a replica whose source is lost, or activate a retired cluster.",
+        switch("force", "Accept the loss of unreplicated writes (required)."),
+        number("bump-revision", "Amount added to the revision; it must exceed the lost revisions.", 1_000_000_000),
+        switch("keep-leases", "Keep the leases of a retired cluster, although a lock could be held twice."),
+        _YES,
+        json=True,
+    ),
+    _replica("retire", "Make a cluster reject all clients, such as a source that returns after a failover.", _YES),
+)
+
 _BENCHMARK: Final = (
     number("total", "Number of requests.", 10_000),
     number("clients", "Requests in flight.", 16),
@@ -391,6 +446,7 @@ ROOT: Final = Command(
                 switch("dest-insecure-transport", "Connect to the destination without TLS.", default=True),
             ),
         ),
+        REPLICA,
         _group(
             "check",
             "Check the cluster's performance and memory usage.",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation, flags_of
 from kvorum.cli.go_json import Members, dumps
 from kvorum.cli.terminal import has_colours
-from kvorum.ctl.commands import ALL_FORMATS, GLOBAL
+from kvorum.ctl.commands import ALL_FORMATS, GLOBAL, SOURCE
 from kvorum.ctl.settings import EXIT_NO_LOGIN, TIME_OUT, Tls, User, apply_environment, say_settings, tls_of, user_of
 from kvorum.ctl.text.printers import Style, fields_header
 
@@ -46,7 +46,8 @@ class Session:
         """`patient` disables the timeout unless --command-timeout is set explicitly."""
         self.given = call.given
         self.command = call.command
-        for warning in apply_environment(self.given, flags_of(call.path[:-1]), os.environ):
+        flags = flags_of(call.path[:-1]) + [flag for flag in SOURCE if flag in call.command.flags]
+        for warning in apply_environment(self.given, flags, os.environ):
             sys.stderr.write(f"Warning: {warning}\n")
         self.format: str = self.given["write-out"]
         values_alone = "print-value-only" in self.given.flags and self.given["print-value-only"]

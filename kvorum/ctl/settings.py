@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.flags import STRING, Flag, ParsedFlags
+from kvorum.ctl.commands import SOURCE
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
 """Environment variable prefixes, in order of precedence."""
@@ -33,6 +34,7 @@ def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Ma
     """
     warnings: list[str] = []
     known = {prefix + name for prefix in PREFIXES for name in OTHERS}
+    known |= {variable(flag, prefix) for prefix in PREFIXES for flag in SOURCE}
     from_command_line = frozenset(given.changed)
     for flag in flags:
         ours, theirs = (variable(flag, prefix) for prefix in PREFIXES)

@@ -1,0 +1,70 @@
+"""Formats a keyspace's description for `kvorumctl replica`."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
+from kvorum.replication.keyspace import state_name
+
+
+def status_of(description: Description, now_ms: int) -> dict[str, Any]:
+    """The fields of `replica status`. None is unknown or not applicable. The lag grows while no replicator reports."""
+    entry, revision = description.entry, description.header.revision
+    progress = entry.progress
+    following = entry.state == CatalogEntry.REPLICA and progress.reported_ms
+    verified = progress.verified_ms
+    return {
+        "state": state_name(entry),
+        "epoch": entry.epoch,
+        "revision": revision,
+        "compact_revision": description.compact_revision,
+        "source_cluster_id": f"{progress.source_cluster_id:x}" if following else None,
+        "source_revision": max(revision, progress.source_revision) if following else None,
+        "lag_revisions": max(0, progress.source_revision - revision) if following else None,
+        "lag_seconds": max(0, now_ms - progress.caught_up_ms) / 1000 if following and progress.caught_up_ms else None,
+        "replicator": entry.replicator or None if following else None,
+        "reported_at": _time(progress.reported_ms) if following else None,
+        "verified_hash": progress.verified_hash if verified else None,
+        "verified_revision": progress.verified_revision if verified else None,
+        "verified_compact_revision": progress.verified_compact_revision if verified else None,
+        "verified_at": _time(verified) if verified else None,
+        "cutover": Attempt.Phase.Name(entry.attempt.phase).lower() if entry.attempt.id else None,
+        "error": progress.error or None if following else None,
+    }
+
+
+def lines(status: dict[str, Any]) -> str:
+    """One aligned line per known field."""
+    known = {f"{name.replace('_', ' ')}:": value for name, value in status.items() if value is not None}
+    width = max(map(len, known))
+    return "".join(f"{name:<{width}} {value}\n" for name, value in known.items())
+
+
+def losses(description: Description, bump_revision: int, keep_leases: bool) -> str:
+    """The consequences of a forced promotion."""
+    entry, revision = description.entry, description.header.revision
+    progress = entry.progress
+    points = [f"Writes that another copy accepted after revision {revision} are lost."]
+    if entry.state == CatalogEntry.REPLICA:
+        if progress.caught_up_ms:
+            points.append(
+                f"The replica has all writes up to {_time(progress.caught_up_ms)}. "
+                f"At the last report it lacked {max(0, progress.source_revision - revision)} revisions."
+            )
+        if progress.error:
+            points.append(f"Replication had failed: {progress.error}.")
+        if entry.attempt.phase == Attempt.SEALED:
+            points.append("A cutover has copied everything: `replica cutover` can finish it without these losses.")
+    if keep_leases:
+        points.append("Leases are kept: a client may renew one and believe that it holds a lock whose key was lost.")
+    else:
+        points.append(f"All leases are revoked, and their {description.leased_keys} keys are deleted.")
+    points.append(f"The revision rises by {bump_revision} and all history is compacted, so watchers must list again.")
+    points.append("Two clusters will accept writes, unless the other one is stopped or cut off from all clients.")
+    return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
+
+
+def _time(unix_ms: int) -> str:
+    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,97 @@
+"""Turns watch responses into batches of whole revisions, without encoding their events again."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing
+from typing import Final, NamedTuple
+
+from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
+from kvorum.pb.varint import read_varint
+from kvorum.replication.interfaces import Connection, Diverged, Interrupted
+
+BATCH_BYTES: Final = 1 << 20
+BATCH_EVENTS: Final = 1000
+"""A member applies a batch in one step. Only a single revision exceeds these limits."""
+
+_EVENTS_TAG: Final = 11 << 3 | 2
+
+
+class Batch(NamedTuple):
+    """The revisions from `first` to `last`. `data` is a serialized `Changes`, and so is any concatenation of them."""
+
+    first: int
+    last: int
+    events: int
+    data: bytes
+
+
+class Events:
+    """The events of one serialized WatchResponse. It can be huge, so only events at batch boundaries are parsed."""
+
+    def __init__(self, response: bytes) -> None:
+        self._response = response
+        self.size = size = len(response)
+        at = 0
+        while at < size and (tag := response[at]) != _EVENTS_TAG:
+            number, at = read_varint(response, at + 1)
+            at += number if tag & 7 == 2 else 0
+        self._offsets = offsets = array("Q", (at,))
+        while at < size and response[at] == _EVENTS_TAG:
+            number, at = read_varint(response, at + 1)
+            at += number
+            offsets.append(at)
+        self.head = WatchResponse.FromString(response[: offsets[0]] + response[at:])
+        """The other fields."""
+        self.count = len(offsets) - 1
+        self.first = self._revision(0) if self.count else 0
+        self.last = self._revision(self.count - 1) if self.count > 1 else self.first
+
+    def batches(self, after: int, max_bytes: int) -> Iterator[Batch]:
+        """The revisions above `after`."""
+        offsets = self._offsets
+        if self.first > after and self.size <= max_bytes and self.count <= BATCH_EVENTS:
+            yield Batch(self.first, self.last, self.count, self._response[offsets[0] : offsets[-1]])
+            return
+        start = self._end_of(after)
+        while start < self.count:
+            first = self._revision(start)
+            end = min(start + BATCH_EVENTS, bisect_right(offsets, offsets[start] + max_bytes) - 1)
+            if end < self.count:
+                end = self._end_of(max(first, self._revision(end) - 1))
+            yield Batch(first, self._revision(end - 1), end - start, self._response[offsets[start] : offsets[end]])
+            start = end
+
+    def up_to(self, revision: int) -> WatchResponse:
+        """The parsed events of this revision and earlier ones."""
+        return WatchResponse.FromString(self._response[self._offsets[0] : self._offsets[self._end_of(revision)]])
+
+    def _end_of(self, revision: int) -> int:
+        return bisect_right(range(self.count), revision, key=self._revision)
+
+    def _revision(self, index: int) -> int:
+        event = self._response[self._offsets[index] : self._offsets[index + 1]]
+        return WatchResponse.FromString(event).events[0].kv.mod_revision
+
+
+class Overtaken(Diverged):
+    """The revisions that the replica needs are compacted."""
+
+    def __init__(self, compact_revision: int) -> None:
+        super().__init__(f"the source has compacted its history up to revision {compact_revision}, past the replica")
+
+
+async def watch_all(connection: Connection, path: str, start: int) -> AsyncGenerator[Events]:
+    """All events from a revision on. It never requests fragments, which take etcd quadratic time."""
+    request = WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start)
+    async with aclosing(connection.watch(path, request)) as responses:
+        async for response in responses:
+            events = Events(response)
+            if events.count:
+                yield events
+            elif events.head.compact_revision:
+                raise Overtaken(events.head.compact_revision)
+            elif events.head.canceled:
+                raise Interrupted(f"the watch was cancelled: {events.head.cancel_reason}")

@@ -1,0 +1,172 @@
+"""A replicator's exclusive right to write to a replica, which lasts until another process changes the entry."""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NoReturn
+
+from kvorum import errors
+from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
+from kvorum.replication.batches import BATCH_BYTES
+from kvorum.replication.checks import Pair
+from kvorum.replication.etcd import Source
+from kvorum.replication.interfaces import RETRY_S, TRIES, Diverged, Fenced, Host, Interrupted, ReplicationError
+from kvorum.replication.keyspace import Keyspace
+
+FOLLOW: Final = "follow"
+CUTOVER: Final = "cutover"
+"""The first word of an entry's `replicator`."""
+
+HEARTBEAT_S: Final = 0.5
+TAKEOVER_S: Final = 3.0
+"""A replicator counts as dead after this long without a heartbeat. If it is not, the takeover fences it."""
+RELEASE_TIMEOUT_S: Final = 2.0
+
+_ENVELOPE_BYTES: Final = 128
+"""More than the other fields of a ReplicateRequest."""
+
+
+async def is_running(target: Keyspace, entry: CatalogEntry) -> bool:
+    """Whether the entry's replicator is alive, or was just replaced. It compares no clocks."""
+    for _ in range(round(TAKEOVER_S / RETRY_S) if entry.replicator else 0):
+        await asyncio.sleep(RETRY_S)
+        now = (await target.describe()).entry
+        if now != entry:
+            return bool(now.replicator)
+    return False
+
+
+def already_running(entry: CatalogEntry) -> ReplicationError:
+    """The error for a second replicator."""
+    return ReplicationError(f"another replicator is running: {entry.replicator}")
+
+
+class Claim:
+    """Writes to a claimed replica, and tracks its revisions."""
+
+    def __init__(self, target: Keyspace, claimed: Description, max_request_bytes: int, host: Host) -> None:
+        self.target = target
+        self.entry = claimed.entry
+        self.revision = claimed.header.revision
+        self.compact_revision = claimed.compact_revision
+        self.progress = Progress()
+        """Sent with every heartbeat."""
+        self.progress.CopyFrom(claimed.entry.progress)
+        self.max_bytes = max(1, min(BATCH_BYTES, max_request_bytes - _ENVELOPE_BYTES))
+        self._host = host
+        self._exclusive = asyncio.Lock()
+        """Held while the version changes or chunks are staged."""
+
+    @classmethod
+    async def take(cls, source: Source, target: Keyspace, pair: Pair, command: str, host: Host) -> Claim:
+        """Links the source if necessary, and fences the previous replicator."""
+        origin = pair.source.entry
+        if isinstance(source, Keyspace) and not origin.lineage:
+            ids = {"new_id": host.new_id(), "lineage": host.new_id()}
+            origin = (await source.change(origin, ChangeRequest.LINK, lambda now: bool(now.lineage), **ids)).entry
+        name = f"{command} on {host.name}, run {host.new_id() & 0xFFFFFFFF:08x}"
+        claimed = await target.change(
+            pair.replica.entry,
+            ChangeRequest.CLAIM,
+            lambda now: now.replicator == name and now.version == pair.replica.entry.version + 1,
+            replicator=name,
+            lineage=origin.lineage,
+            epoch=origin.epoch,
+        )
+        claim = cls(target, claimed, pair.replica.max_request_bytes, host)
+        claim.progress.source_cluster_id = pair.source.header.cluster_id
+        return claim
+
+    async def change(self, action: ChangeRequest.Action, done: Callable[[CatalogEntry], bool], **fields: Any) -> None:
+        """`Keyspace.change`, keeping the claim."""
+        async with self._exclusive:
+            version = self.entry.version + 1
+            changed = await self.target.change(
+                self.entry, action, lambda now: now.version == version and done(now), **fields
+            )
+            self.entry = changed.entry
+
+    async def send(self, changes: Changes) -> None:
+        """Applies changes without events, which are idempotent."""
+        await self.write(changes.SerializeToString())
+
+    async def write(self, data: bytes, last: int = 0, previous: Awaitable[None] | None = None) -> None:
+        """Applies serialized Changes, whose events end at revision `last`. It is sent without waiting for the
+        `previous` write, but retried only after it."""
+        if previous is not None and len(data) > self.max_bytes:
+            await previous
+        for tried in range(1, TRIES + 1):
+            try:
+                return self._note(await self._replicate(data))
+            except ReplicationError as error:
+                if error.status == errors.DIVERGED:
+                    raise Diverged("the source's events do not match the replica's keys") from None
+                rejected = error.status in (errors.ENTRY_CHANGED, errors.OUT_OF_SEQUENCE)
+                if not rejected and not isinstance(error, Interrupted):
+                    raise
+                if tried == TRIES:
+                    raise Interrupted(str(error)) from None
+            if previous is not None:
+                await previous
+            await asyncio.sleep(RETRY_S * (tried - 1))
+            await self.refresh()
+            if 0 < last <= self.revision:
+                break
+        return None
+
+    async def refresh(self) -> Description:
+        """Describes the replica. Raises Fenced."""
+        async with self._exclusive:
+            now = await self.target.describe()
+            if (now.entry.id, now.entry.version) != (self.entry.id, self.entry.version):
+                raise Fenced("another replica command has taken over the replica")
+        self._note(now)
+        return now
+
+    async def _replicate(self, data: bytes) -> Description:
+        async with self._exclusive:
+            request = ReplicateRequest(id=self.entry.id, version=self.entry.version)
+            if len(data) > self.max_bytes:
+                request.total_bytes, request.checksum = len(data), zlib.crc32(data)
+                for offset in range(0, len(data), self.max_bytes):
+                    request.offset, request.data = offset, data[offset : offset + self.max_bytes]
+                    reply = await self.target.replicate(request)
+                return reply
+        request.data = data
+        return await self.target.replicate(request)
+
+    def _note(self, description: Description) -> None:
+        self.revision = max(self.revision, description.header.revision)
+        self.compact_revision = max(self.compact_revision, description.compact_revision)
+
+    async def report(self) -> None:
+        """Stores the progress in the entry."""
+        self.progress.reported_ms = self._host.now_ms()
+        self.progress.source_revision = max(self.progress.source_revision, self.revision)
+        await self.send(Changes(progress=self.progress))
+
+    async def heartbeats(self) -> NoReturn:
+        """Reports until fenced."""
+        while True:
+            try:
+                await self.report()
+            except Interrupted as error:
+                self._host.log(f"Cannot report progress: {error}")
+            await asyncio.sleep(HEARTBEAT_S)
+
+    async def release(self, cause: BaseException) -> None:
+        """Records a divergence, and lets the next replicator start without waiting for missed heartbeats."""
+        try:
+            async with asyncio.timeout(RELEASE_TIMEOUT_S):
+                entry = (await self.target.describe()).entry
+                if entry.state != CatalogEntry.REPLICA or entry.replicator != self.entry.replicator:
+                    return
+                self.entry = entry
+                if isinstance(cause, Diverged):
+                    self.progress.error = str(cause)
+                await self.report()
+                await self.change(ChangeRequest.CLAIM, lambda now: not now.replicator)
+        except (ReplicationError, TimeoutError) as error:
+            self._host.log(f"Cannot release the replica: {str(error) or 'timed out'}")

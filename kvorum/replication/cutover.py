@@ -1,0 +1,298 @@
+"""Moves a keyspace from its source to a replica.
+
+    replica:  CLAIM  OPEN          copy the rest  SEAL               PROMOTE
+    source:                freeze                       stop (etcd)           RETIRE (kvorum)
+
+The replica's entry decides: PROMOTE and ABORT exclude each other, and the source thaws only after ABORT.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final, NamedTuple, NoReturn
+
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, Description
+from kvorum.replication.checks import Pair, auth_version, check_pair, require_capacity, require_replica
+from kvorum.replication.claim import CUTOVER, Claim, already_running, is_running
+from kvorum.replication.etcd import Etcd, Source, corrupt_alarms, open_source
+from kvorum.replication.interfaces import (
+    IN_PROGRESS,
+    TRIES,
+    Connection,
+    Host,
+    Interrupted,
+    ReplicationError,
+    alongside,
+    together,
+)
+from kvorum.replication.keyspace import Keyspace, frozen_by
+from kvorum.replication.pipeline import Pipeline
+from kvorum.replication.recovery import abort_attempt, in_phase, is_source_of, source_of
+from kvorum.replication.session import Session
+
+CAUGHT_UP_S: Final = 0.25
+CATCH_UP_ROUNDS: Final = 50
+"""The source is frozen once a catch-up takes no longer than this; the cutover fails after so many slower ones."""
+FIRST_EVENT_TIMEOUT_S: Final = 60.0
+LEASES_PER_WRITE: Final = 10_000
+STOP_TIMEOUT_S: Final = 10.0
+"""How long etcd's members may take to close their ports after the operator's confirmation."""
+STOP_POLL_S: Final = 0.02
+GUARD_S: Final = 0.5
+
+UNFINISHED: Final = "Run `replica cutover` again to finish, or `replica abort` to return to the source"
+
+
+class Options(NamedTuple):
+    """How to cut over."""
+
+    freeze_timeout_s: float
+    """The longest freeze of a kvorum source, whose clients cannot renew leases meanwhile."""
+    stop_source: Callable[[Sequence[str]], Coroutine[Any, Any, None]] | None
+    """Stops the etcd members at these endpoints for good, or raises ReplicationError."""
+    stop_is_required: bool = False
+    """The operator relies on `stop_source`, so a kvorum source is an error."""
+
+
+class Cutover:
+    """One run of `replica cutover`. It continues after any step of an earlier run."""
+
+    def __init__(self, source: Connection, target: Keyspace, host: Host, options: Options) -> None:
+        self._connection = source
+        self._target = target
+        self._host = host
+        self._options = options
+        self._now = asyncio.get_running_loop().time
+        self._claim: Claim | None = None
+        self._attempt: Attempt | None = None
+        self._frozen_at: float | None = None
+        self.pause_s: float | None = None
+        """From the freeze to the promotion, if this run did both."""
+
+    async def dry_run(self) -> Pair:
+        """Runs the checks, and changes nothing."""
+        entry = (await self._target.describe()).entry
+        require_replica(entry)
+        if entry.attempt.phase in IN_PROGRESS:
+            raise ReplicationError(f"a cutover is in progress. {UNFINISHED}")
+        source = await open_source(self._connection)
+        pair = await check_pair(source, self._target, self._host, thorough=True)
+        await self._check_source(source, pair.source)
+        return pair
+
+    async def run(self) -> Description:
+        """Returns the promoted replica."""
+        replica = await self._target.describe()
+        entry = replica.entry
+        if entry.state != CatalogEntry.ACTIVE or entry.attempt.phase != Attempt.PROMOTED:
+            require_replica(entry)
+            if entry.attempt.phase == Attempt.SEALED:
+                await self._check_sealed(replica)
+            else:
+                replica = await self._prepare(entry)
+            replica = await self._promote(replica)
+        if replica.entry.attempt.source_id:
+            await self._retire(replica.entry.attempt)
+        return replica
+
+    async def _check_source(self, source: Source, origin: Description) -> list[str]:
+        """Returns the endpoints that must be stopped."""
+        _require_unfrozen(origin)
+        if isinstance(source, Etcd):
+            return await source.member_endpoints()
+        if self._options.stop_is_required:
+            raise ReplicationError("--stop-source is only for etcd: the cutover retires a kvorum source")
+        return []
+
+    async def _prepare(self, entry: CatalogEntry) -> Description:
+        """Returns the sealed replica. After an error the source accepts writes again."""
+        if entry.replicator.startswith(CUTOVER) and await is_running(self._target, entry):
+            raise already_running(entry)
+        source = await open_source(self._connection)
+        if entry.attempt.phase == Attempt.OPEN:
+            await abort_attempt(await source_of(self._connection, entry.attempt), self._target, entry.attempt)
+        elif entry.attempt.phase == Attempt.ABORTED and is_source_of(await source.position(), entry.attempt):
+            await source.thaw(entry.attempt)  # the next attempt overwrites the only record of this one
+        pair = await check_pair(source, self._target, self._host)
+        if pair.replica.entry.attempt.id != entry.attempt.id:
+            raise already_running(pair.replica.entry)
+        endpoints = await self._check_source(source, pair.source)
+        if endpoints and self._options.stop_source is None:
+            raise ReplicationError("etcd must be stopped during the cutover: pass --stop-source, or use a terminal")
+        pipeline = Pipeline(source, (await self._target.describe()).header.revision)
+        try:
+            return await alongside(self._take_over(source, pair, pipeline, endpoints), pipeline.read())
+        except (ReplicationError, asyncio.CancelledError) as error:
+            await self._roll_back(source, error)
+            raise
+
+    async def _roll_back(self, source: Source, cause: BaseException) -> None:
+        if self._attempt is not None:
+            try:
+                await abort_attempt(source, self._target, self._attempt)
+                self._host.log("Aborted the cutover")
+            except ReplicationError as error:
+                self._host.log(f"Cannot abort the cutover, so the source may reject writes: {error}. {UNFINISHED}")
+        if self._claim is not None:
+            await self._claim.release(cause)
+
+    async def _take_over(self, source: Source, pair: Pair, pipeline: Pipeline, endpoints: list[str]) -> Description:
+        start = pipeline.received
+        if (await source.position()).header.revision > start:
+            # Until this watch delivers, only the follower's watch is safe from a compaction.
+            try:
+                async with asyncio.timeout(FIRST_EVENT_TIMEOUT_S):
+                    await pipeline.until(lambda: pipeline.received > start)
+            except TimeoutError:
+                raise Interrupted(f"the source did not send revision {start + 1}") from None
+        claim = self._claim = await Claim.take(source, self._target, pair, CUTOVER, self._host)
+        session = Session(source, claim, pipeline, pair, self._host)
+        return await session.run(alongside(self._seal(source, session, claim, endpoints), claim.heartbeats()))
+
+    async def _seal(self, source: Source, session: Session, claim: Claim, endpoints: list[str]) -> Description:
+        self._host.log(f"Catching up from revision {claim.revision}")
+        await session.verify()
+        origin = await self._get_close(source, session)
+        _require_unfrozen(origin)
+        require_capacity(origin, await claim.refresh())
+        attempt = self._attempt = Attempt(
+            id=self._host.new_id(),
+            source_cluster_id=origin.header.cluster_id,
+            source_id=origin.entry.id,
+            source_version=origin.entry.version,
+            target_id=claim.entry.id,
+            source_endpoints=endpoints,
+        )
+        await claim.change(ChangeRequest.OPEN, in_phase(attempt, Attempt.OPEN), attempt=attempt)
+        self._host.log("Freezing the source")
+        self._frozen_at = self._now()
+        try:
+            async with asyncio.timeout(None if endpoints else self._options.freeze_timeout_s):
+                return await self._copy_rest(source, session, claim, attempt)
+        except TimeoutError:
+            raise Interrupted("the final copy took longer than --freeze-timeout") from None
+
+    async def _get_close(self, source: Source, session: Session) -> Description:
+        """Does all slow work before the freeze."""
+        verifications = 0
+        for _ in range(CATCH_UP_ROUNDS):
+            origin = await source.describe()
+            began = self._now()
+            await session.copy_users(origin)
+            if not session.is_intact(await session.catch_up()) and verifications < TRIES:
+                verifications += 1
+                await session.verify()
+            elif self._now() - began <= max(CAUGHT_UP_S, self._options.freeze_timeout_s / 8):
+                return origin
+        raise Interrupted("the replica does not catch up: reduce the source's writes, or raise --freeze-timeout")
+
+    async def _copy_rest(self, source: Source, session: Session, claim: Claim, attempt: Attempt) -> Description:
+        final = await source.freeze(attempt)
+        if not source.is_frozen(final, attempt):
+            raise ReplicationError("another cutover, an abort or a CORRUPT alarm interfered at the source")
+        revision, leases = final.header.revision, final.leases
+        await session.reach(revision)
+        for start in range(0, len(leases), LEASES_PER_WRITE):
+            await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
+        await session.copy_users(final)
+        await session.compact(final.compact_revision)
+        if not session.is_intact(final):
+            await session.verify()
+        await claim.report()
+        replica = await claim.refresh()
+        await _require_unchanged(source, replica)
+        sealed = in_phase(attempt, Attempt.SEALED)
+        await claim.change(ChangeRequest.SEAL, sealed, attempt=attempt, revision=revision, lease_count=len(leases))
+        self._host.log(f"Copied the final revision {revision} and {len(leases)} leases")
+        replica.entry.CopyFrom(claim.entry)
+        return replica
+
+    async def _check_sealed(self, replica: Description) -> None:
+        """The source may have been thawed by force since the seal. Only etcd may be unavailable: it must stop."""
+        attempt = replica.entry.attempt
+        if attempt.source_id or await self._listening(attempt):
+            try:
+                await _require_unchanged(await source_of(self._connection, attempt), replica)
+            except Interrupted:
+                if len(await self._listening(attempt)) == len(attempt.source_endpoints):
+                    raise
+
+    async def _promote(self, replica: Description) -> Description:
+        attempt = replica.entry.attempt
+        try:
+            if not attempt.source_id:
+                await alongside(self._stop_etcd(attempt), self._guard(replica))
+            promoted = await self._target.change(
+                replica.entry,
+                ChangeRequest.PROMOTE,
+                in_phase(attempt, Attempt.PROMOTED),
+                attempt=attempt,
+                revision=replica.header.revision,
+            )
+        except ReplicationError as error:
+            raise ReplicationError(f"{error}\nThe cutover is unfinished. {UNFINISHED}") from None
+        if self._frozen_at is not None:
+            self.pause_s = self._now() - self._frozen_at
+        return promoted
+
+    async def _stop_etcd(self, attempt: Attempt) -> None:
+        # Closed ports are no substitute for the operator's word: the members may be restarting, or cut off.
+        if self._options.stop_source is None:
+            raise ReplicationError("confirm that etcd is stopped for good: pass --stop-source, or use a terminal")
+        await self._options.stop_source(attempt.source_endpoints)
+        deadline = self._now() + STOP_TIMEOUT_S
+        while listening := await self._listening(attempt):
+            if self._now() > deadline:
+                raise ReplicationError(f"etcd still accepts connections at {', '.join(listening)}")
+            await asyncio.sleep(STOP_POLL_S)
+
+    async def _guard(self, replica: Description) -> NoReturn:
+        """Detects a disarmed alarm or changed users for as long as etcd responds, and then closes the attempt."""
+        source, attempt = Etcd(self._connection), replica.entry.attempt
+        while True:
+            await asyncio.sleep(GUARD_S)
+            try:
+                now = await source.describe()
+            except ReplicationError:
+                continue  # it is being stopped
+            if is_source_of(now, attempt) and not _is_unchanged(source, now, replica):
+                await abort_attempt(source, self._target, attempt)
+                raise ReplicationError("etcd has changed since the final copy: keep it running, or start it again")
+
+    async def _listening(self, attempt: Attempt) -> list[str]:
+        results = await together(*map(self._connection.listens, attempt.source_endpoints))
+        return [endpoint for endpoint, listens in zip(attempt.source_endpoints, results, strict=True) if listens]
+
+    async def _retire(self, attempt: Attempt) -> None:
+        source = Keyspace(self._connection)
+        try:
+            entry = (await source.describe()).entry
+            if frozen_by(entry, attempt):
+                await source.change(entry, ChangeRequest.RETIRE, in_phase(attempt, Attempt.PROMOTED), attempt=attempt)
+            elif entry.id != attempt.source_id:
+                raise ReplicationError("--source names another cluster")
+            elif entry.state != CatalogEntry.RETIRED:
+                raise ReplicationError("it was activated by force, so run `replica retire` on one of the two")
+        except ReplicationError as error:
+            raise ReplicationError(f"the replica is promoted, but its source was not retired: {error}") from None
+
+
+def _require_unfrozen(source: Description) -> None:
+    if source.entry.state != CatalogEntry.ACTIVE:
+        raise ReplicationError("the source is frozen by another cutover")
+    if corrupt_alarms(source):
+        raise ReplicationError("the source has a CORRUPT alarm, from corruption or from another cutover")
+
+
+def _is_unchanged(source: Source, now: Description, replica: Description) -> bool:
+    return (
+        source.is_frozen(now, replica.entry.attempt)
+        and now.header.revision == replica.header.revision
+        and auth_version(now.users) == auth_version(replica.users)
+    )
+
+
+async def _require_unchanged(source: Source, replica: Description) -> None:
+    if not _is_unchanged(source, await source.describe(), replica):
+        raise ReplicationError("the source was thawed, or its users changed: run `replica abort`, and start again")

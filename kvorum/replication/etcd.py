@@ -1,0 +1,250 @@
+"""A source without the operator service: etcd, or an earlier kvorum release. It is read through the v3 API."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from kvorum import errors, methods
+from kvorum.client import api
+from kvorum.errors import Code
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import Attempt, DescribeRequest, Description, Users
+from kvorum.replication.batches import Events, watch_all
+from kvorum.replication.interfaces import Connection, Interrupted, ReplicationError, cancel, retried, together
+from kvorum.replication.keyspace import DESCRIBE, Keyspace
+
+RESPONSE_REVISIONS: Final = 1000
+"""etcd sends a watcher that is behind at most this many revisions per scan of its history."""
+SCAN_BYTES: Final = 32 << 20
+SCAN_WATCHES: Final = 16
+"""Limits on the watches that share one scan."""
+
+LEASE_CALLS: Final = 64
+"""Concurrent LeaseTimeToLive calls."""
+COMPACTED_TIMEOUT_S: Final = 10.0
+
+
+def unimplemented(error: ReplicationError) -> bool:
+    """Whether the server lacks the method."""
+    return error.status is not None and error.status.code == Code.UNIMPLEMENTED
+
+
+class Etcd:
+    """Offers the source methods of `Keyspace`. Its descriptions have an empty catalog entry."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._compacted = -1
+        self._auth = Users()
+        self._leader: str | None = None
+
+    async def position(self) -> Description:
+        """The header and compact revision, linearizable."""
+        return await retried(self._position)
+
+    async def _position(self) -> Description:
+        request = rpc.RangeRequest(key=b"\0", revision=max(1, self._compacted), count_only=True)
+        try:
+            reply = await self._connection.call(api.RANGE, request)
+        except ReplicationError as error:
+            if error.status not in (errors.COMPACTED, errors.FUTURE_REV):
+                raise
+            self._compacted = await self._compact_revision() if error.status == errors.COMPACTED else -1
+            request.revision = 0
+            reply = await self._connection.call(api.RANGE, request)
+        return Description(header=reply.header, compact_revision=self._compacted)
+
+    async def _compact_revision(self) -> int:
+        """Only a cancelled watch returns it without a scan of the store."""
+        request = rpc.WatchCreateRequest(key=b"\0", start_revision=max(1, self._compacted))
+        try:
+            async with (
+                asyncio.timeout(COMPACTED_TIMEOUT_S),
+                aclosing(self._connection.watch(methods.WATCH, request)) as responses,
+            ):
+                while not (revision := rpc.WatchResponse.FromString(await anext(responses)).compact_revision):
+                    pass
+                return revision
+        except TimeoutError:
+            raise Interrupted("the source did not report its compact revision") from None
+
+    async def describe(self) -> Description:
+        """The position, size, auth revision and alarms."""
+        return await retried(self._describe)
+
+    async def _describe(self) -> Description:
+        alarms = await self._connection.call(api.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.GET))
+        description = await self._position()
+        description.alarms.extend(alarms.alarms)
+        description.used_bytes = (await self._connection.call(api.STATUS, rpc.StatusRequest())).dbSizeInUse
+        description.users.CopyFrom(await self._auth_status())
+        return description
+
+    async def _auth_status(self) -> Users:
+        try:
+            status = await self._connection.call(api.AUTH_STATUS, rpc.AuthStatusRequest())
+            return Users(revision=status.authRevision, enabled=status.enabled)
+        except ReplicationError as error:
+            if not unimplemented(error):
+                raise
+        # etcd 3.4. Disabling authentication raises the revision; enabling it does not.
+        revision = int(await self._connection.metric("etcd_debugging_auth_revision"))
+        if revision != self._auth.revision or not self._auth.enabled:
+            try:
+                await self._connection.call(api.AUTHENTICATE, rpc.AuthenticateRequest())
+            except ReplicationError as error:
+                if error.status not in (errors.AUTH_FAILED, errors.AUTH_NOT_ENABLED):
+                    raise
+                self._auth = Users(revision=revision, enabled=error.status == errors.AUTH_FAILED)
+        return self._auth
+
+    async def users(self) -> Users:
+        """All users and roles. Only a snapshot has the password hashes."""
+        return await self._connection.snapshot_users()
+
+    async def hash(self, revision: int) -> rpc.HashKVResponse:
+        """HashKV, which scans the store."""
+        reply = await self._connection.call(api.HASH_KV, rpc.HashKVRequest(revision=revision), timeout=None)
+        self._compacted = max(self._compacted, reply.compact_revision)  # a Range cannot detect 0 or 1
+        return reply
+
+    async def watch(self, start: int) -> AsyncGenerator[Events]:
+        """All events from a revision on. Responses may overlap.
+
+        etcd scans the whole backlog for each response, at most every 100 ms. All watchers share that scan, so a large
+        backlog is read by several short watches, a response apart.
+        """
+        while True:
+            async with aclosing(watch_all(self._connection, methods.WATCH, start)) as responses:
+                async for events in responses:
+                    yield events
+                    if len(_next_starts(events)) > 1:
+                        break
+            while len(starts := _next_starts(events)) > 1:
+                reads = deque(asyncio.create_task(self._first_response(one)) for one in starts)
+                try:
+                    for one in starts:
+                        if one > events.last + 1:
+                            break
+                        events = await reads.popleft()
+                        yield events
+                finally:
+                    await cancel(reads)
+            start = events.last + 1
+
+    async def _first_response(self, start: int) -> Events:
+        async with aclosing(watch_all(self._connection, methods.WATCH, start)) as responses:
+            return await anext(responses)
+
+    async def _members(self) -> rpc.MemberListResponse:
+        return await retried(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()))
+
+    async def member_ids(self) -> set[int]:
+        """The IDs of all members."""
+        return {member.ID for member in (await self._members()).members}
+
+    async def member_endpoints(self) -> list[str]:
+        """A working endpoint of every member. An endpoint that never worked could not show that a member is stopped."""
+        listed = await self._members()
+        candidates = [url for member in listed.members for url in member.clientURLs] + list(self._connection.endpoints)
+        found: dict[int, str] = {}
+        leader = 0
+        for endpoint, status in zip(candidates, await together(*map(self._status, candidates)), strict=True):
+            if status is not None and status.header.cluster_id == listed.header.cluster_id:
+                found.setdefault(status.header.member_id, endpoint)
+                leader = status.leader or leader
+        if not listed.members or not all(member.ID for member in listed.members):
+            raise ReplicationError("the source is a proxy: --source must name the members")
+        for member in listed.members:
+            if member.ID not in found:
+                raise ReplicationError(
+                    f"the source's member {member.name or format(member.ID, 'x')} is unreachable, so the cutover could "
+                    "not verify that it stops: start it, remove it, or add its address to --source"
+                )
+            if not member.isLearner and await _has_operator_service(self._connection, found[member.ID]):
+                raise ReplicationError(
+                    "the source is a kvorum cluster behind a proxy or in a rolling upgrade: "
+                    "name its members in --source, and finish the upgrade"
+                )
+        self._leader = found.get(leader)
+        return list(found.values())
+
+    async def _status(self, endpoint: str) -> rpc.StatusResponse | None:
+        try:
+            return await self._connection.call(api.STATUS, rpc.StatusRequest(), endpoint=endpoint)
+        except Interrupted:
+            return None
+
+    async def freeze(self, attempt: Attempt) -> Description:
+        """Stops writes with a CORRUPT alarm, and returns the final description with the leases."""
+        await self._alarm(rpc.AlarmRequest.ACTIVATE, attempt)
+        final = await self.describe()
+        final.leases.extend(await retried(self._leases))
+        return final
+
+    async def _leases(self) -> list[rpc.LeaseGrantRequest]:
+        # The list is local, so it follows a linearizable read on the same member. Followers forward each TTL request.
+        call, member = self._connection.call, self._leader or self._connection.endpoints[0]
+        await call(api.RANGE, rpc.RangeRequest(key=b"\0", count_only=True), endpoint=member)
+        listed = iter((await call(api.LEASE_LEASES, rpc.LeaseLeasesRequest(), endpoint=member)).leases)
+        leases = []
+
+        async def look_up() -> None:
+            for lease in listed:
+                reply = await call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease.ID), endpoint=member)
+                if reply.grantedTTL <= 0:
+                    raise Interrupted(f"the source did not report the TTL of lease {lease.ID:x}")
+                leases.append(rpc.LeaseGrantRequest(ID=lease.ID, TTL=reply.grantedTTL))
+
+        await together(*(look_up() for _ in range(LEASE_CALLS)))
+        return leases
+
+    def is_frozen(self, description: Description, attempt: Attempt) -> bool:
+        """Whether this attempt, and no other, has stopped the source's writes."""
+        return corrupt_alarms(description) == [attempt.id]
+
+    async def thaw(self, attempt: Attempt) -> None:
+        """Disarms the attempt's alarm, and no other."""
+        await self._alarm(rpc.AlarmRequest.DEACTIVATE, attempt)
+
+    async def _alarm(self, action: rpc.AlarmRequest.AlarmAction, attempt: Attempt) -> None:
+        request = rpc.AlarmRequest(action=action, memberID=attempt.id, alarm=rpc.CORRUPT)
+        await retried(lambda: self._connection.call(api.ALARM, request))
+
+
+Source = Keyspace | Etcd
+
+
+def corrupt_alarms(description: Description) -> list[int]:
+    """The member IDs of the CORRUPT alarms."""
+    return [alarm.memberID for alarm in description.alarms if alarm.alarm == rpc.CORRUPT]
+
+
+async def open_source(connection: Connection) -> Source:
+    """Detects the kind of source, and checks for the root role."""
+    if await _has_operator_service(connection):
+        return Keyspace(connection)
+    await retried(lambda: connection.call(api.ROLE_LIST, rpc.AuthRoleListRequest()))
+    return Etcd(connection)
+
+
+async def _has_operator_service(connection: Connection, endpoint: str | None = None) -> bool:
+    try:
+        await connection.call(DESCRIBE, DescribeRequest(), endpoint=endpoint)
+    except ReplicationError as error:
+        if not unimplemented(error):
+            raise
+        return False
+    return True
+
+
+def _next_starts(events: Events) -> range:
+    """The start revisions of the watches that can share the next scan; none unless this response was full."""
+    if events.last - events.first + 1 != RESPONSE_REVISIONS:
+        return range(0)
+    starts = range(events.last + 1, events.head.header.revision + 1, RESPONSE_REVISIONS)
+    return starts[: min(SCAN_WATCHES, SCAN_BYTES // events.size)]

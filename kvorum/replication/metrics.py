@@ -1,0 +1,51 @@
+"""Serves the Prometheus metrics of `replica follow`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvorum.replication.follow import Follower
+from kvorum.telemetry.prometheus import TolerantProcessCollector
+
+
+class _FollowerCollector(Collector):
+    def __init__(self, follower: Follower) -> None:
+        self._follower = follower
+        self._started = time.time()
+
+    def collect(self) -> Iterator[Metric]:
+        claim, retries = self._follower.claim, self._follower.interruptions
+        yield CounterMetricFamily("kvorum_replicator_retries", "Retries after a temporary failure.", retries)
+        yield GaugeMetricFamily("kvorum_replicator_following", "1 while it holds the replica.", claim is not None)
+        if claim is None:
+            return
+        progress = claim.progress
+        caught_up = progress.caught_up_ms / 1000 or self._started
+        for name, text, value in (
+            ("revision", "The replica's revision.", claim.revision),
+            ("source_revision", "The source's revision at the last poll.", progress.source_revision),
+            ("lag_revisions", "Revisions that the replica lacks.", max(0, progress.source_revision - claim.revision)),
+            ("lag_seconds", "Age of the last source state that the replica has.", max(0, time.time() - caught_up)),
+            ("verified_timestamp_seconds", "Time of the last matching HashKV.", progress.verified_ms / 1000),
+        ):
+            yield GaugeMetricFamily(f"kvorum_replicator_{name}", text, value)
+
+
+@contextmanager
+def serving(follower: Follower, host: str, port: int) -> Iterator[None]:
+    """Serves HTTP in a thread. Raises OSError."""
+    registry = CollectorRegistry()
+    registry.register(_FollowerCollector(follower))
+    TolerantProcessCollector(registry=registry)
+    server, _ = start_http_server(port, host, registry)
+    try:
+        yield
+    finally:
+        server.shutdown()
+        server.server_close()

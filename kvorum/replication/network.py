@@ -1,0 +1,163 @@
+"""The replicator's `Connection` to a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import tempfile
+from collections.abc import AsyncGenerator
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum import errors
+from kvorum.client import api
+from kvorum.client.core import Core
+from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REFUSED, AuthError, EtcdError, fault
+from kvorum.client.interfaces import Timeout
+from kvorum.client.settings import TLS, Settings
+from kvorum.client.transport.endpoints import parse_endpoint
+from kvorum.ctl.metrics import http_context, read_metrics
+from kvorum.errors import Code, Status
+from kvorum.node.backup import checksum
+from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.reader import BackupDatabase
+from kvorum.pb.auth_pb2 import Role, User
+from kvorum.pb.operator_pb2 import Users
+from kvorum.pb.rpc_pb2 import SnapshotRequest, WatchCreateRequest, WatchRequest
+from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError
+from kvorum.wire.client import RpcError
+
+CONNECT_TIMEOUT_S: Final = 1.5
+"""Long enough for one retransmitted SYN."""
+METRICS_TIMEOUT_S: Final = 5.0
+
+_TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL)
+_STALE_TOKEN: Final = ("auth: invalid auth token", "auth: revision in header is old", "auth: user name is empty")
+"""etcd 3.4 and 3.5 return these from maintenance calls, instead of the API's errors."""
+
+
+class Cluster:
+    """See `Connection`. Raises ValueError and OSError for bad settings."""
+
+    def __init__(self, role: str, timeout: float | None, token: str | None = None, **settings: Any) -> None:
+        """`role` names the cluster in errors. The other arguments are those of `AsyncClient`."""
+        self._role = role
+        checked = Settings(timeout_s=timeout, token=token, **settings)
+        self._core = Core(checked)
+        self._tls = None if checked.context is None else settings["tls"] or TLS()
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        return self._core.endpoints
+
+    async def aclose(self) -> None:
+        """Closes all connections."""
+        await self._core.close()
+
+    async def call(
+        self, method: api.Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
+        """Tries each endpoint once. The client's own failover would take a cluster that is not active for broken."""
+        core = self._core
+        left = 1 if endpoint else len(self.endpoints)
+        while True:
+            address = endpoint or core.current
+            try:
+                return await core.ask(method, request, endpoint=address, timeout=timeout)
+            except EtcdError as cause:
+                error = self._failed(cause, address)
+            left -= 1
+            if not left or not isinstance(error, Interrupted):
+                raise error
+
+    def _failed(self, error: EtcdError, address: str) -> ReplicationError:
+        """Classifies an error, and prepares the next call for a retry."""
+        status = Status(error.code if isinstance(error.code, Code) else Code.UNKNOWN, error.message)
+        text = f"{self._role} {address}: {error.message}"
+        if error.message in (*_STALE_TOKEN, *TOKEN_REFUSED) and self._core.log_in_again(self._core.token):
+            return Interrupted(text, status)
+        if isinstance(error, AuthError) or error.message.startswith("auth: "):
+            return ReplicationError(f"{text}: replication requires a user with the root role", status)
+        if status == errors.NO_SPACE:
+            return ReplicationError(f"{text}: raise its quota (--quota-backend-bytes) and disarm the alarm", status)
+        if error.code == Code.UNIMPLEMENTED:
+            return ReplicationError(f"{text}: it is etcd, a proxy or an earlier kvorum release, not a replica", status)
+        if error.code in _TEMPORARY or error.message in NOT_APPLIED:
+            self._core.avoid(address)
+            return Interrupted(text, status)
+        return ReplicationError(text, status)
+
+    async def watch(self, path: str, request: WatchCreateRequest) -> AsyncGenerator[bytes]:
+        """See `Connection`."""
+        try:
+            stream = await self._core.stream(path)
+        except EtcdError as error:
+            raise self._failed(error, self._core.current) from None
+        try:
+            await stream.send(WatchRequest(create_request=request).SerializeToString())
+            while (response := await stream.read()) is not None:
+                yield response
+        except RpcError as error:
+            raise self._failed(fault(error.code, error.text), stream.address) from None
+        finally:
+            stream.cancel()
+        raise Interrupted(f"{self._role} {stream.address}: the watch was closed")
+
+    async def snapshot_users(self) -> Users:
+        """The snapshot holds every key, so it goes to a file without a name."""
+        if not hasattr(os, "pread"):
+            raise ReplicationError("etcd's users have changed, and copying them requires Linux or macOS")
+        try:
+            with tempfile.TemporaryFile() as file:
+                async for reply in self._core.replies(api.SNAPSHOT, SnapshotRequest()):
+                    file.write(reply.blob)
+                file.flush()
+                return await asyncio.to_thread(_read_users, os.dup(file.fileno()))
+        except EtcdError as error:
+            raise self._failed(error, self._core.current) from None
+        except (OSError, Damaged, DecodeError) as error:
+            raise ReplicationError(f"cannot read users from a snapshot in {tempfile.gettempdir()}: {error}") from None
+
+    async def metric(self, name: str) -> float:
+        """See `Connection`."""
+        address = self._core.current
+        try:
+            samples = await asyncio.to_thread(read_metrics, address, http_context(self._tls), METRICS_TIMEOUT_S)
+        except OSError as error:
+            raise Interrupted(f"{self._role} {address}: cannot read /metrics: {error}") from None
+        for sample in samples:
+            if sample.name == name:
+                return sample.value
+        raise ReplicationError(f"{self._role} {address} lacks the metric {name}: upgrade it to the latest etcd 3.4")
+
+    async def listens(self, endpoint: str) -> bool:
+        """Uses neither TLS nor a login, so that wrong credentials or a paused member do not look like a stopped one."""
+        address, loop = parse_endpoint(endpoint).address, asyncio.get_running_loop()
+        host, _, port = address.rpartition(":")
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                if address.startswith("unix:"):
+                    transport, _ = await loop.create_unix_connection(asyncio.Protocol, address.removeprefix("unix:"))
+                else:
+                    transport, _ = await loop.create_connection(asyncio.Protocol, host.strip("[]"), int(port))
+        except OSError:
+            return False
+        transport.close()
+        return True
+
+
+def _read_users(descriptor: int) -> Users:
+    """Closes the descriptor, since the thread can outlive a cancelled caller."""
+    try:
+        checksum.check(descriptor)
+        file = BackupDatabase(descriptor)
+        state = dict(file.rows(b"auth"))
+        return Users(
+            revision=int.from_bytes(state.get(b"authRevision", b""), "big"),
+            enabled=state.get(b"authEnabled") == b"\1",
+            users=[User.FromString(row) for _, row in file.rows(b"authUsers")],
+            roles=[Role.FromString(row) for _, row in file.rows(b"authRoles")],
+        )
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,98 @@
+"""Copies events from the source's watch to the replica, with a bounded buffer and several writes in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Final, NoReturn
+
+from kvorum.replication.batches import BATCH_BYTES, BATCH_EVENTS, Batch, Events
+from kvorum.replication.claim import Claim
+from kvorum.replication.etcd import Source
+from kvorum.replication.interfaces import Diverged, cancel
+
+BUFFER_BYTES: Final = 16 * BATCH_BYTES
+_RESPONSE_BYTES: Final = 1024
+"""The memory of a buffered response, apart from its data."""
+IN_FLIGHT: Final = 4
+LINGER_S: Final = 0.01
+"""The pause after the buffer runs empty. Each write costs the replica a WAL sync."""
+
+
+class Pipeline:
+    """`read` may start before the replica is claimed, so that a takeover leaves no gap for a compaction."""
+
+    def __init__(self, source: Source, after: int) -> None:
+        self._source = source
+        self.received = after
+        """The last revision that the watch has delivered."""
+        self._buffer: deque[Events] = deque()
+        self._bytes = 0
+        self._changed = asyncio.Event()
+        self._writes: deque[asyncio.Task[None]] = deque()
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Waits for a condition on the received or written revisions."""
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def read(self) -> NoReturn:
+        """Fills the buffer."""
+        async with aclosing(self._source.watch(self.received + 1)) as responses:
+            while True:
+                events = await anext(responses)
+                if events.first > self.received + 1:
+                    raise Diverged(f"the source's history skips from revision {self.received} to {events.first}")
+                self.received = max(self.received, events.last)
+                self._buffer.append(events)
+                self._bytes += events.size + _RESPONSE_BYTES
+                self._changed.set()
+                if self._bytes >= BUFFER_BYTES:
+                    await self.until(lambda: self._bytes < BUFFER_BYTES)
+
+    async def write(self, claim: Claim) -> NoReturn:
+        """Empties the buffer into the replica."""
+        after = claim.revision
+        try:
+            while True:
+                await self.until(lambda: self._buffer)
+                after = await self._drain(claim, after)
+                while self._writes and self._bytes < claim.max_bytes:
+                    await self._finish_oldest()
+                if self._bytes < claim.max_bytes:
+                    await asyncio.sleep(LINGER_S)
+        finally:
+            await cancel(self._writes)
+
+    async def _drain(self, claim: Claim, after: int) -> int:
+        group: list[Batch] = []
+        size = count = 0
+        while self._buffer:
+            events = self._buffer.popleft()
+            for batch in events.batches(after, claim.max_bytes):
+                if group and (size + len(batch.data) > claim.max_bytes or count + batch.events > BATCH_EVENTS):
+                    await self._start(claim, group)
+                    group, size, count = [], 0, 0
+                group.append(batch)
+                size, count, after = size + len(batch.data), count + batch.events, batch.last
+            self._bytes -= events.size + _RESPONSE_BYTES
+            self._changed.set()
+        if group:
+            await self._start(claim, group)
+        return after
+
+    async def _start(self, claim: Claim, group: list[Batch]) -> None:
+        if len(self._writes) >= IN_FLIGHT:
+            await self._finish_oldest()
+        data = b"".join([batch.data for batch in group])
+        previous = self._writes[-1] if self._writes else None
+        self._writes.append(asyncio.create_task(claim.write(data, group[-1].last, previous)))
+        while len(data) > claim.max_bytes and self._writes:  # later writes would overtake its chunks
+            await self._finish_oldest()
+
+    async def _finish_oldest(self) -> None:
+        await self._writes.popleft()
+        self._changed.set()

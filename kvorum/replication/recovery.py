@@ -1,0 +1,78 @@
+"""Aborts a cutover, and forces state changes after the loss of one side."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
+from kvorum.replication.etcd import Etcd, Source, corrupt_alarms, open_source
+from kvorum.replication.interfaces import IN_PROGRESS, Connection, ReplicationError
+from kvorum.replication.keyspace import Keyspace, state_name
+
+
+def in_phase(attempt: Attempt, phase: Attempt.Phase) -> Callable[[CatalogEntry], bool]:
+    """A test of whether an entry records this phase of the attempt."""
+    return lambda entry: (entry.attempt.id, entry.attempt.phase) == (attempt.id, phase)
+
+
+def is_source_of(source: Description, attempt: Attempt) -> bool:
+    """Whether the attempt was made with this source."""
+    return (source.header.cluster_id, source.entry.id) == (attempt.source_cluster_id, attempt.source_id)
+
+
+async def source_of(connection: Connection, attempt: Attempt) -> Source:
+    """The attempt's source. Raises if the connection leads elsewhere."""
+    source = await open_source(connection) if attempt.source_id else Etcd(connection)
+    if not is_source_of(await source.position(), attempt):
+        raise ReplicationError(f"--source must name members of the cutover's source, {attempt.source_cluster_id:x}")
+    return source
+
+
+async def abort_attempt(source: Source, target: Keyspace, attempt: Attempt) -> None:
+    """Rules out the attempt's promotion, and only then thaws the source."""
+    entry = (await target.describe()).entry
+    while entry.state == CatalogEntry.REPLICA and entry.attempt.id == attempt.id and entry.attempt.phase in IN_PROGRESS:
+        entry = (await target.change(entry, ChangeRequest.ABORT, lambda _: True, attempt=attempt)).entry
+    _require_abortable(entry)
+    await source.thaw(attempt)
+
+
+def _require_abortable(entry: CatalogEntry) -> None:
+    if entry.state != CatalogEntry.REPLICA:
+        raise ReplicationError(f"cannot abort: the cluster at --endpoints is {state_name(entry)}, not a replica")
+
+
+async def abort(connection: Connection, target: Keyspace) -> bool:
+    """Aborts the replica's latest attempt. Returns whether it has made any."""
+    entry = (await target.describe()).entry
+    _require_abortable(entry)
+    if entry.attempt.id:
+        await abort_attempt(await source_of(connection, entry.attempt), target, entry.attempt)
+    return bool(entry.attempt.id)
+
+
+async def freezing_attempts(source: Source) -> list[Attempt]:
+    """The attempts that hold a source frozen, for a thaw without their replica."""
+    now = await source.describe()
+    if isinstance(source, Etcd):
+        members = await source.member_ids()  # an alarm for a member, or for 0, reports real corruption
+        return [Attempt(id=alarm) for alarm in corrupt_alarms(now) if alarm and alarm not in members]
+    return [now.entry.attempt] if now.entry.state == CatalogEntry.FROZEN else []
+
+
+async def force_promotion(target: Keyspace, entry: CatalogEntry, bump_revision: int, keep_leases: bool) -> Description:
+    """Activates a copy without its source."""
+    epoch = entry.epoch + 2  # a cutover that this copy does not know of may have used the next one
+    return await target.change(
+        entry,
+        ChangeRequest.FORCE,
+        lambda now: (now.state, now.epoch) == (CatalogEntry.ACTIVE, epoch),
+        epoch=epoch,
+        bump_revision=bump_revision,
+        keep_leases=keep_leases,
+    )
+
+
+async def retire(target: Keyspace, entry: CatalogEntry) -> None:
+    """Makes a copy reject its clients."""
+    await target.change(entry, ChangeRequest.RETIRE, lambda now: now.state == CatalogEntry.RETIRED)

@@ -1,0 +1,110 @@
+"""`kvorumctl replica` between real single-member clusters."""
+
+import json
+import os
+import subprocess
+from contextlib import closing, contextmanager
+
+import pytest
+
+from kvorum import Client, EtcdError, Put
+from kvorum.client import api
+from kvorum.ctl.metrics import read_metrics, total
+from kvorum.embed.ports import Port
+from kvorum.embed.process_group import wait_until
+from kvorum.pb import rpc_pb2 as rpc
+from loadtest.harness.launcher import Kind
+from loadtest.harness.replicas import replica_command, root_client, running_replica
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
+from tests.servers import start_kvorum_cluster
+
+
+def ctl(replica, *arguments, source=None, code=0, answer="", **options):
+    command = replica_command(replica, source=source) + list(arguments[1:])
+    command.insert(2, arguments[0])
+    done = subprocess.run(command, input=answer, capture_output=True, text=True, timeout=60, **options)
+    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
+    return done.stdout + done.stderr
+
+
+def status(cluster):
+    return json.loads(ctl(cluster, "status", "-w", "json"))
+
+
+@contextmanager
+def following(replica, source, *flags):
+    with subprocess.Popen(replica_command(replica, "follow", *flags, source=source)) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def write_history(db):
+    """Leases with and without keys, a compaction, and a revision that needs chunks."""
+    for lease in (7, 8):
+        db.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=lease, TTL=lease * 100))
+    revision = db.call(api.PUT, rpc.PutRequest(key=b"leased", lease=7)).header.revision
+    db.txn(then=[Put(f"large/{n}", "x" * 12_000) for n in range(100)])
+    db.delete(prefix="large/1")
+    return revision
+
+
+def granted_ttls(db):
+    return [db.call(api.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease)).grantedTTL for lease in (7, 8)]
+
+
+def test_migration_from_etcd_with_mtls_and_users(tmp_path):
+    with closing(SecureCluster(tmp_path, {"bcrypt-cost": "4"}, kind=Kind.REFERENCE, size=1)) as etcd:
+        etcd.start()
+        etcd.enable_auth({"app": "app/"})
+        with root_client(etcd) as old:
+            old.put("seeded", "1")
+            old.put("seeded", "2")
+            with running_replica(etcd) as replica:
+                write_history(old)
+                old.compact(3)
+                old.change_password("app", "changed")
+                assert "root role" in ctl(replica, "follow", "--source-user=app:changed", source=etcd, code=1)
+                assert "root role" in ctl(replica, "status", f"--user=app:{PASSWORD}", code=1)
+                assert "not a replica" in ctl(etcd, "status", code=1)
+
+                assert "exit status 3" in ctl(replica, "cutover", "--stop-source=exit 3", source=etcd, code=1)
+                with pytest.raises(EtcdError, match="corrupt"):
+                    old.put("rejected", "1")
+                ctl(replica, "abort", source=etcd)
+                old.put("app/last", "1")
+                expected = old.hash_keys().hash
+
+                assert "not confirmed" in ctl(replica, "cutover", source=etcd, answer="no\n", code=1)
+                etcd.members[0].kill()
+                assert "is active" in ctl(replica, "cutover", source=etcd, answer="yes\n")
+                with root_client(replica) as new:
+                    assert (new.hash_keys().hash, granted_ttls(new)) == (expected, [700, 800])
+                with Client(replica.addresses, tls=replica.tls, user="app", password="changed") as app:
+                    assert app.get("app/last").value == b"1"
+
+
+def test_standby_cutover_and_forced_promotion():
+    with start_kvorum_cluster(1) as source, running_replica(source) as replica, root_client(source) as old:
+        with Port() as port, following(replica, source, f"--listen-metrics=127.0.0.1:{port.number}") as follower:
+            revision = write_history(old)
+            wait_until(lambda: status(replica)["revision"] == revision + 2, "the replica to catch up")
+            old.compact(revision + 2)
+            wait_until(lambda: status(replica)["verified_compact_revision"] == revision + 2, "a verification")
+            samples = read_metrics(f"127.0.0.1:{port.number}", None, 30)
+            assert total(samples, "kvorum_replicator_revision") == revision + 2
+            environment = os.environ | {"KVORUMCTL_SOURCE": source.addresses[0]}
+            assert "HashKV matches" in ctl(replica, "cutover", "--dry-run", env=environment)
+            expected = old.hash_keys().hash
+            assert "epoch 1" in ctl(replica, "cutover", "--freeze-timeout=30s", source=source)
+            assert follower.wait(30) == 0
+        with root_client(replica) as new:
+            assert (new.hash_keys().hash, granted_ttls(new)) == (expected, [700, 800])
+
+        assert "is retired" in ctl(replica, "retire", "--yes")
+        assert "their 1 keys are deleted" in ctl(source, "promote", "--force", code=1)
+        assert "retired" in ctl(source, "status")
+        promoted = ctl(source, "promote", "--force", "--bump-revision=1000", answer="yes\n")
+        assert f"revision {revision + 1002}, epoch 2" in promoted
+        assert old.get("leased") is None
