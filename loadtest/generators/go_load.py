@@ -43,13 +43,14 @@ def has_go() -> bool:
 
 
 @functools.cache
-def build() -> Path:
-    """The generator's binary. Raises LoadFailed."""
+def build(package: str = ".") -> Path:
+    """The binary of the generator, or of a package in its module. Raises LoadFailed."""
     if not has_go():
         raise LoadFailed(NEEDS_GO)
-    binary = COMPILED / SOURCE.name
-    if subprocess.run(["go", "build", "-buildvcs=false", "-o", binary], cwd=SOURCE, check=False).returncode:
-        raise LoadFailed(f"`go build` failed in {SOURCE}")
+    source = SOURCE / package
+    binary = COMPILED / source.name
+    if subprocess.run(["go", "build", "-buildvcs=false", "-o", binary], cwd=source, check=False).returncode:
+        raise LoadFailed(f"`go build` failed in {source}")
     return binary
 
 

@@ -40,7 +40,7 @@ var (
 	size      = flag.Int("size", 3000, "bytes of an object")
 	clients   = flag.Int("clients", 64, "calls in flight; for fan-out, connections")
 	total     = flag.Int("total", 20000, "number of calls; for soak, updates per interval")
-	rate      = flag.Float64("rate", 500, "updates per second, for mixed, busy-list and soak")
+	rate      = flag.Float64("rate", 500, "updates per second, for mixed, busy-list, soak and put (0: unlimited)")
 	intervals = flag.Int("intervals", 1, "number of soak intervals")
 	timeout   = flag.Duration("timeout", 5*time.Minute, "timeout of the whole run")
 	stdin     = bufio.NewScanner(os.Stdin)
@@ -158,14 +158,16 @@ func learnRevisions() {
 	}
 }
 
-func connect(endpoints string) *v3.Client {
-	return must(v3.New(v3.Config{
+func connect(endpoints string) *v3.Client { return must(v3.New(config(endpoints))) }
+
+func config(endpoints string) v3.Config {
+	return v3.Config{
 		Endpoints: strings.Split(endpoints, ","),
 		TLS:       must(transport.TLSInfo{CertFile: *cert, KeyFile: *certKey, TrustedCAFile: *cacert}.ClientConfig()),
 		Token:     token,
 		Context:   ctx,
 		Logger:    zap.NewNop(),
-	}))
+	}
 }
 
 // logIn obtains a token. A client that has the password logs in for every new stream, which would measure bcrypt.

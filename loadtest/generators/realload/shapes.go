@@ -23,10 +23,54 @@ var shapes = map[string]func(){
 	"compact":   compact,
 	"fan-out":   fanOut,
 	"soak":      soak,
+	"fill":      fill,
+	"put":       func() { begin(); report(run(*total, *clients, *rate, put)) },
+	"pause":     pause,
 }
 
 // update writes a key that no other client writes.
 func update(client, _ int) { write(rand.Intn(*keys / *clients)**clients + client) }
+
+func put(_, _ int) { must(db.Put(ctx, key(rand.Intn(*keys)), value())) }
+
+// fill creates all objects in large transactions, for benchmarks that do not measure their creation.
+func fill() {
+	batch := max(1, min(128, 1<<20 / *size))
+	begin()
+	report(run((*keys+batch-1)/batch, 4, 0, func(_, n int) {
+		var puts []v3.Op
+		for i := n * batch; i < min(*keys, (n+1)*batch); i++ {
+			puts = append(puts, v3.OpPut(key(i), value()))
+		}
+		must(db.Txn(ctx).Then(puts...).Commit())
+	}))
+}
+
+// pause reports the intervals between successful puts while begin waits, which is when the caller runs a cutover.
+func pause() {
+	withPassword := config(*endpoints) // a token is not valid in the other cluster
+	withPassword.Token, withPassword.Username, withPassword.Password = "", *user, *password
+	client := must(v3.New(withPassword))
+	var gaps []time.Duration
+	var done atomic.Bool
+	var writer sync.WaitGroup
+	writer.Go(func() {
+		for last := time.Now(); ; time.Sleep(10 * time.Millisecond) {
+			final := done.Load()
+			if _, err := client.Put(ctx, key(0), value()); err != nil {
+				must(0, ctx.Err())
+				continue
+			}
+			if gaps, last = append(gaps, time.Since(last)), time.Now(); final {
+				return
+			}
+		}
+	})
+	begin()
+	done.Store(true)
+	writer.Wait()
+	report(gaps)
+}
 
 func get(_, _ int) {
 	found := must(db.Get(ctx, key(rand.Intn(*keys)))).Kvs

@@ -1,0 +1,1 @@
+"""Checks and measures a cutover between clusters, as Go clients see it."""
