@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -92,6 +92,9 @@ damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, trun
 
 restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentication, under puts, watches and leases
 	$(BIN)/python -m loadtest.standalone.rolling_restart $(ARGS)
+
+cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks that nothing is lost (needs Go): from kvorum, or ETCD=BINARY
+	$(BIN)/python -m loadtest.cutover.scenario $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -84,17 +84,22 @@ def cpu_ns_by_role(root: int) -> Counter[str]:
 
 def pss_bytes(root: int) -> int:
     """Proportional set size of the tree under `root`: memory shared by n processes counts 1/n in each."""
-    return _sum_field(root, "smaps_rollup", "Pss:") * 1024
+    return _sum_field(tree(root), "smaps_rollup", "Pss:") * 1024
 
 
 def written_bytes(root: int) -> int:
     """Bytes that the tree under `root` has written to storage; 0 on tmpfs."""
-    return _sum_field(root, "io", "write_bytes:")
+    return _sum_field(tree(root), "io", "write_bytes:")
 
 
-def _sum_field(root: int, file: str, field: str) -> int:
+def peak_rss_bytes(pid: int) -> int:
+    """The highest resident set size of one process so far; 0 once it has exited."""
+    return _sum_field([pid], "status", "VmHWM:") * 1024
+
+
+def _sum_field(pids: list[int], file: str, field: str) -> int:
     total = 0
-    for pid in tree(root):
+    for pid in pids:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just exited
             lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
             total += sum(int(line.split()[1]) for line in lines if line.startswith(field))

@@ -26,7 +26,7 @@ class SecureCluster(Cluster):
         provide(directory, wanted, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
         ca = f"{directory}/{AUTHORITY}.pem"
         self.tls = TLS(ca, f"{directory}/client.pem", f"{directory}/client.key")
-        self._client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
+        self.client_flags = {"cacert": ca, "cert": str(self.tls.certificate), "key": str(self.tls.key)}
         self._server_flags = {
             "trusted-ca-file": ca,
             "cert-file": f"{directory}/server.pem",
@@ -60,12 +60,12 @@ class SecureCluster(Cluster):
     def etcdctl(self, addresses: Sequence[str], *arguments: str) -> list[str]:
         """The command line of etcdctl as root."""
         endpoints = ",".join(f"https://{address}" for address in addresses)
-        flags = self._client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
+        flags = self.client_flags | {"endpoints": endpoints, "user": f"root:{PASSWORD}", "dial-timeout": "20s"}
         return [str(reference_tool("etcdctl")), *(f"--{name}={value}" for name, value in flags.items()), *arguments]
 
     def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
         """A proxy for all members, with mTLS on both sides."""
-        return running_proxy(self.kind, self.addresses, {**self._client_flags, **self._server_flags, **(flags or {})})
+        return running_proxy(self.kind, self.addresses, {**self.client_flags, **self._server_flags, **(flags or {})})
 
 
 @contextlib.contextmanager

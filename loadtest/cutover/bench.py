@@ -1,0 +1,119 @@
+"""Measures replication: catch-up rate, lag, the write pause of a cutover, and the replicator's memory. Needs Go.
+
+The data moves from etcd to kvorum, and from there to a second kvorum cluster. All use mTLS and authentication.
+"""
+
+import argparse
+import contextlib
+import statistics
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from kvorum import Client
+from loadtest.cutover.pair import Replicator, cut_over, gateway_for, replicator
+from loadtest.generators.go_load import MEMBER_FLAGS, GoLoad, LoadFailed, add_size_arguments, build, integer
+from loadtest.harness.launcher import Kind, reference_tool, use_etcd
+from loadtest.harness.replicas import root_client, running_replica
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster, disposable_cluster
+from loadtest.suite.report import number, save
+
+AS_ROOT = {"user": "root", "password": PASSWORD, "timeout": "1h"}
+SAMPLE_INTERVAL_S = 0.02
+
+
+def sample_lag(source: Client, replica: Client, follower: Replicator, is_done: Callable[[], bool]) -> list[float]:
+    """Seconds from seeing a revision in the source's status to seeing it in the replica's."""
+    pending: deque[tuple[int, float]] = deque()
+    lags = []
+
+    def sample() -> bool:
+        time.sleep(SAMPLE_INTERVAL_S)
+        done = is_done()
+        pending.append((source.status().revision, time.monotonic()))
+        reached = replica.status().revision
+        while pending and pending[0][0] <= reached:
+            lags.append(time.monotonic() - pending.popleft()[1])
+        return done and not pending
+
+    follower.wait_for(sample, "the end of the load")
+    return lags
+
+
+def measure(source: SecureCluster, replica: SecureCluster, args: argparse.Namespace) -> Iterator[tuple[str, float]]:
+    """The results for one source, as they become known."""
+    load = GoLoad(source.members, source.tls, args.keys, args.value_size)
+    write_rate = args.writes / load.measure("put", total=args.writes, rate=0, **AS_ROOT)[0].seconds
+    yield "source accepts, puts/s", write_rate
+    with contextlib.ExitStack() as stack:
+        old, new = stack.enter_context(root_client(source)), stack.enter_context(root_client(replica))
+        seeded, last = new.status().revision, old.status().revision
+        started = time.monotonic()
+        follower = stack.enter_context(replicator(source, replica, "follow"))
+        follower.wait_for(lambda: new.status().revision > seeded, "the first revision")
+        flowing, first = time.monotonic(), new.status().revision
+        follower.wait_for(lambda: new.status().revision >= last, "the last revision")
+        catch_up_rate = (last - first) / (time.monotonic() - flowing)
+        yield "follower start, s", flowing - started
+        yield "catch-up, revisions/s", catch_up_rate
+        yield "catch-up / source", catch_up_rate / write_rate
+
+        with (
+            ThreadPoolExecutor() as pool,
+            load.prepared("put", total=args.writes, rate=write_rate / 2, **AS_ROOT) as run,
+        ):
+            timing = pool.submit(run)
+            lags = sample_lag(old, new, follower, timing.done)
+        yield "half rate achieved, puts/s", args.writes / timing.result().seconds
+        yield "lag p50, s", statistics.median(lags)
+        yield "lag max, s", max(lags)
+        yield "follow peak RSS, MiB", follower.peak_rss_bytes / 2**20
+
+        gateway = stack.enter_context(gateway_for(source, replica))
+        with load._replace(servers=[gateway]).prepared("pause", **AS_ROOT) as report:
+            started = time.monotonic()
+            cutover = cut_over(source, replica)
+            yield "cutover command, s", time.monotonic() - started
+            yield "write pause, s", report().max_ms / 1000
+        yield "cutover peak RSS, MiB", cutover.peak_rss_bytes / 2**20
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    add_size_arguments(parser, 50_000)
+    parser.add_argument("--writes", type=integer(5000), default=30_000, help="puts in each load (default 30000)")
+    parser.add_argument("--members", type=integer(1, 7), default=1, help="members of each cluster (default 1)")
+    parser.add_argument("--etcd", metavar="BINARY", help="the first source (default: etcd of the test dependencies)")
+    parser.add_argument("--output", type=Path, default=Path("bench-results"), help="folder for the JSON")
+    args = parser.parse_args()
+    try:
+        etcd = use_etcd(args.etcd or str(reference_tool("etcd")))
+    except ValueError as error:
+        parser.error(str(error))
+    build()
+    path = args.output / time.strftime("cutover-%Y%m%d-%H%M%S.json", time.gmtime())
+    results = {name: getattr(args, name) for name in ("keys", "value_size", "writes", "members")}
+    with contextlib.ExitStack() as stack:
+        source = stack.enter_context(disposable_cluster(Kind.REFERENCE, MEMBER_FLAGS, size=args.members))
+        source.enable_auth({})
+        GoLoad(source.members, source.tls, args.keys, args.value_size).measure("fill", **AS_ROOT)
+        for server in (etcd, "kvorum"):
+            print(f"from {server}, {args.keys} objects of {args.value_size} bytes", flush=True)
+            replica = stack.enter_context(running_replica(source, args.members, MEMBER_FLAGS))
+            assert isinstance(replica, SecureCluster)
+            for name, value in measure(source, replica, args):
+                print(f"  {name:30}{number(value):>8}", flush=True)
+                results.setdefault(server, {})[name] = value
+                save(results, path)
+            source = replica
+    print(f"written to {path}")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except LoadFailed as failure:
+        sys.exit(str(failure))
