@@ -20,6 +20,7 @@ from kvorum.replication.interfaces import (
     IN_PROGRESS,
     TRIES,
     Connection,
+    Fenced,
     Host,
     Interrupted,
     ReplicationError,
@@ -146,9 +147,21 @@ class Cutover:
                     await pipeline.until(lambda: pipeline.received > start)
             except TimeoutError:
                 raise Interrupted(f"the source did not send revision {start + 1}") from None
-        claim = self._claim = await Claim.take(source, self._target, pair, CUTOVER, self._host)
+        claim = self._claim = await self._claim_replica(source, pair)
         session = Session(source, claim, pipeline, pair, self._host)
         return await session.run(alongside(self._seal(source, session, claim, endpoints), claim.heartbeats()))
+
+    async def _claim_replica(self, source: Source, pair: Pair) -> Claim:
+        """A follower may have started or stopped during the checks."""
+        while True:
+            try:
+                return await Claim.take(source, self._target, pair, CUTOVER, self._host)
+            except Fenced:
+                now = await self._target.describe()
+                require_replica(now.entry)
+                if now.entry.replicator.startswith(CUTOVER) or now.entry.attempt.id != pair.replica.entry.attempt.id:
+                    raise
+                pair = pair._replace(replica=now)
 
     async def _seal(self, source: Source, session: Session, claim: Claim, endpoints: list[str]) -> Description:
         self._host.log(f"Catching up from revision {claim.revision}")

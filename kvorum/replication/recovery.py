@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
 from kvorum.replication.etcd import Etcd, Source, corrupt_alarms, open_source
-from kvorum.replication.interfaces import IN_PROGRESS, Connection, ReplicationError
+from kvorum.replication.interfaces import IN_PROGRESS, Connection, Interrupted, ReplicationError
 from kvorum.replication.keyspace import Keyspace, state_name
 
 
@@ -30,11 +30,15 @@ async def source_of(connection: Connection, attempt: Attempt) -> Source:
 
 async def abort_attempt(source: Source, target: Keyspace, attempt: Attempt) -> None:
     """Rules out the attempt's promotion, and only then thaws the source."""
+    await _close(target, attempt)
+    await source.thaw(attempt)
+
+
+async def _close(target: Keyspace, attempt: Attempt) -> None:
     entry = (await target.describe()).entry
     while entry.state == CatalogEntry.REPLICA and entry.attempt.id == attempt.id and entry.attempt.phase in IN_PROGRESS:
         entry = (await target.change(entry, ChangeRequest.ABORT, lambda _: True, attempt=attempt)).entry
     _require_abortable(entry)
-    await source.thaw(attempt)
 
 
 def _require_abortable(entry: CatalogEntry) -> None:
@@ -46,9 +50,23 @@ async def abort(connection: Connection, target: Keyspace) -> bool:
     """Aborts the replica's latest attempt. Returns whether it has made any."""
     entry = (await target.describe()).entry
     _require_abortable(entry)
-    if entry.attempt.id:
-        await abort_attempt(await source_of(connection, entry.attempt), target, entry.attempt)
-    return bool(entry.attempt.id)
+    attempt = entry.attempt
+    if not attempt.id:
+        return False
+    try:
+        source = await source_of(connection, attempt)
+    except Interrupted as error:
+        if attempt.source_id:
+            raise
+        # A stopped etcd may start again only when no delayed PROMOTE can succeed.
+        await _close(target, attempt)
+        advice = "The cutover is closed. Start etcd, and run `replica abort` again to disarm its alarm"
+        raise ReplicationError(f"{error}\n{advice}") from None
+    await abort_attempt(source, target, attempt)
+    now = (await target.describe()).entry
+    if attempt.phase in IN_PROGRESS and now.state == CatalogEntry.REPLICA and now.replicator == entry.replicator:
+        await target.change(now, ChangeRequest.CLAIM, lambda _: True)  # the next replicator need not wait
+    return True
 
 
 async def freezing_attempts(source: Source) -> list[Attempt]:

@@ -1,0 +1,211 @@
+"""Following, takeovers and bad input, on simulated clusters. All sleeps take simulated time."""
+
+import asyncio
+import functools
+
+import pytest
+
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
+from kvorum.replication import etcd, recovery
+from kvorum.replication.interfaces import Diverged, ReplicationError
+from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, simulate
+
+both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
+
+
+def simulated(test):
+    return functools.wraps(test)(lambda **arguments: simulate(test(**arguments)))
+
+
+def quiet_world(kind):
+    world = World(kind)
+    world.busy = False
+    return world
+
+
+def writes(process):
+    return [name for _, name, request in process.calls if name == "Replicate" or getattr(request, "action", 0)]
+
+
+def other_history(world, compacted=-1):
+    world.source.history.pop()
+    world.source.put(b"other")
+    world.source.compacted = compacted
+
+
+def overtake(world):
+    world.source.put(keys=2)
+    world.source.compacted = world.source.revision
+
+
+BAD_INPUT = [
+    ("HashKV at revision 3", other_history),
+    ("revisions 3 to 3 differ", lambda world: other_history(world, 2)),
+    ("not seeded from this source", lambda world: other_history(world, 3)),
+    ("past the replica", overtake),
+    ("revision 2 is below the replica's 3", lambda world: world.source.history.pop()),
+    ("active, not a replica", lambda world: world.replica.entry.Clear()),
+    ("quota of 1 bytes", lambda world: setattr(world.replica, "quota_bytes", 1)),
+    ("the same cluster", lambda world: setattr(world, "source", world.replica)),
+    ("must be the active cluster", lambda world: setattr(world, "source", world.replicas[1])),
+    ("connection refused", lambda world: setattr(world.source, "running", False)),
+]
+BAD_KVORUM = [
+    ("another lineage", lambda world: setattr(world.replica.entry, "lineage", 5)),
+    ("replaced at epoch 2", lambda world: setattr(world.replica.entry, "epoch", 2)),
+]
+BAD_ETCD = [
+    ("CORRUPT alarm", lambda world: world.source.alarms.add(1)),
+    ("member lost is unreachable", lambda world: world.source.members.append(rpc.Member(ID=2, name="lost"))),
+    ("is a proxy", lambda world: world.source.members[0].ClearField("ID")),
+]
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "prepare"),
+    [(Kvorum, *case) for case in BAD_INPUT + BAD_KVORUM] + [(Etcd, *case) for case in BAD_INPUT + BAD_ETCD],
+)
+@simulated
+async def test_bad_input_changes_neither_side(kind, text, prepare):
+    world = quiet_world(kind)
+    prepare(world)
+    process = Process(world)
+    for command in [process.cutover, process.mover().dry_run] + [process.follow] * (text not in dict(BAD_ETCD)):
+        with pytest.raises(ReplicationError, match=text):
+            await command()
+    assert not writes(process)
+
+
+@both_sources
+@simulated
+async def test_a_second_follower_takes_over_only_from_a_dead_one(kind):
+    world = World(kind)
+    first, second = Process(world), Process(world)
+    first.follow()
+    await asyncio.sleep(1)
+    with pytest.raises(ReplicationError, match="another replicator is running: follow on host"):
+        await second.follow()
+    await second.mover().dry_run()
+    assert not writes(second)
+    first.crash()
+    second.follow()
+    await asyncio.sleep(4)
+    world.busy = False
+    await asyncio.sleep(3)
+    assert (world.replica.history, world.replica.auth_revision) == (world.source.history, world.source.auth_revision)
+
+
+@simulated
+async def test_a_follower_resumes_after_an_abort_and_ends_after_the_promotion():
+    world = quiet_world(Etcd)
+    follower, careless = Process(world).follow(), Process(world)
+    await asyncio.sleep(1)
+    careless.stop_source = lambda _: asyncio.sleep(0)
+    with pytest.raises(ReplicationError, match="still accepts connections at member"):
+        await careless.cutover()
+    assert not world.source.writable and not world.replica.active
+    await Process(world).abort()
+    world.source.put()
+    await asyncio.sleep(5)
+    assert world.replica.history == world.source.history
+    await Process(world).cutover()
+    await follower
+    with pytest.raises(ReplicationError, match="cannot abort"):
+        await Process(world).abort()
+
+
+@both_sources
+@simulated
+async def test_lag_grows_during_an_outage_and_a_large_backlog_is_copied(kind):
+    world = quiet_world(kind)
+    Process(world).follow()
+    await asyncio.sleep(1)
+    world.source.running = False
+    await asyncio.sleep(10)
+    progress = world.replica.entry.progress
+    assert progress.reported_ms - progress.caught_up_ms > 9000
+    for _ in range(3500):
+        world.source.put()
+    world.source.running = True
+    await asyncio.sleep(15)
+    assert world.replica.history == world.source.history
+    assert progress.reported_ms - progress.caught_up_ms < 500 and progress.verified_revision == 3503
+
+
+@both_sources
+@simulated
+async def test_an_event_omitted_at_the_compact_revision_stops_replication_for_good(kind):
+    world = quiet_world(kind)
+    follower = Process(world).follow()
+    await asyncio.sleep(1)
+    overtake(world)
+    with pytest.raises(Diverged, match="HashKV at revision 4"):
+        await follower
+    assert "HashKV at revision 4" in world.replica.entry.progress.error
+
+
+def before_freeze(world, action):
+    change = world.source.Change
+
+    def changed(request):
+        if request.action == ChangeRequest.FREEZE:
+            action()
+        return change(request)
+
+    world.source.Change = changed
+
+
+@simulated
+async def test_an_event_omitted_just_before_the_freeze_aborts_the_cutover():
+    world = quiet_world(Kvorum)
+    before_freeze(world, lambda: overtake(world))
+    with pytest.raises(Diverged):
+        await Process(world).cutover()
+    assert world.source.active and not world.replica.active
+
+
+@simulated
+async def test_a_slow_final_copy_is_aborted():
+    world = quiet_world(Kvorum)
+    before_freeze(world, lambda: world.source.put(b"x" * 200_000))
+    with pytest.raises(ReplicationError, match="--freeze-timeout"):
+        await Process(world).cutover()
+    assert world.source.active and world.replica.entry.attempt.phase == Attempt.ABORTED
+
+
+@simulated
+async def test_an_alarm_that_is_disarmed_at_the_prompt_prevents_the_promotion():
+    world = quiet_world(Etcd)
+    process = Process(world)
+    process.stop_source = lambda _: asyncio.sleep(60)
+    process.cutover()
+    await asyncio.sleep(2)
+    world.source.alarms.clear()
+    with pytest.raises(ReplicationError, match="etcd has changed"):
+        await process.task
+    assert world.replica.entry.attempt.phase == Attempt.ABORTED
+
+
+@both_sources
+@simulated
+async def test_a_sealed_replica_is_not_promoted_after_a_forced_thaw(kind):
+    world = quiet_world(kind)
+    process = Process(world)
+    process.cutover()
+    while world.replica.entry.attempt.phase != Attempt.SEALED:
+        await asyncio.sleep(0.001)
+    process.crash()
+    source = await etcd.open_source(Process(world).source)
+    (attempt,) = await recovery.freezing_attempts(source)
+    await source.thaw(attempt)
+    with pytest.raises(ReplicationError, match="was thawed"):
+        await Process(world).cutover()
+    assert world.source.writable and world.replica.entry.state == CatalogEntry.REPLICA
+
+
+@simulated
+async def test_a_forced_thaw_leaves_alarms_about_real_corruption():
+    world = quiet_world(Etcd)
+    world.source.alarms = {0, 1, 77}
+    assert await recovery.freezing_attempts(etcd.Etcd(Process(world).source)) == [Attempt(id=77)]

@@ -1,0 +1,147 @@
+"""Cutovers with a fault at every step, and races between commands: at most one side is active, and nothing is lost."""
+
+import asyncio
+import os
+
+import pytest
+
+from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest
+from kvorum.replication import cutover, etcd, recovery
+from kvorum.replication.keyspace import Keyspace
+from tests.kvorum.replication.world import Etcd, Kvorum, Process, World, ended, simulate
+
+ROUNDS = int(os.environ.get("KVORUM_REPLICATION_ROUNDS", "1"))
+both_sources = pytest.mark.parametrize("kind", [Kvorum, Etcd])
+
+
+async def abort_all(world):
+    for replica in world.replicas:
+        await ended(Process(world, replica=replica).abort())
+    if not world.source.running and not any(replica.active for replica in world.replicas):
+        world.source.running = True
+        await abort_all(world)
+
+
+async def finish(world, abort_first):
+    """Recovers as the manual says. Delayed requests arrive again after each command."""
+    if not any(replica.active for replica in world.replicas):
+        if abort_first:
+            await abort_all(world)
+            world.deliver_delayed()
+            assert world.source.active or any(one.active for one in world.replicas), "the source stays frozen"
+        await ended(Process(world).cutover())
+    world.deliver_delayed()
+    world.delayed.clear()
+    if isinstance(world.source, Etcd) and not any(replica.active for replica in world.replicas):
+        # etcd cannot reject a delayed alarm, which blocks writes until `abort --force`.
+        await abort_all(world)
+        source = etcd.Etcd(Process(world).source)
+        for attempt in await recovery.freezing_attempts(source):
+            await source.thaw(attempt)
+    winner = next((replica for replica in world.replicas if replica.active), world.replica)
+    assert not world.violations, world.violations
+    await Process(world, replica=winner).cutover()
+    assert not world.violations, world.violations
+    assert (winner.active, winner.entry.epoch) == (True, 1)
+    assert isinstance(world.source, Etcd) or world.source.entry.state == CatalogEntry.RETIRED
+
+
+async def faulty_cutover(kind, seed, faults, abort_first=False):
+    world = World(kind, seed)
+    process = Process(world, faults)
+    await ended(process.cutover())
+    await finish(world, abort_first)
+    return process.calls
+
+
+async def faulty_abort(kind, seed, faults, abort_first=False):
+    world = World(kind, seed)
+    first = Process(world)
+    first.cutover()
+    while world.source.writable:
+        await asyncio.sleep(0.005)
+    first.crash()
+    process = Process(world, faults)
+    await ended(process.abort())
+    await finish(world, abort_first)
+    return process.calls
+
+
+def sweep(scenario, kind, fault):
+    for seed in range(ROUNDS):
+        for step, (_, name, request) in enumerate(simulate(scenario(kind, seed, {}))):
+            decides = name in ("Change", "Alarm") and request.action
+            # After a read, the other faults leave the same state as a crash, or as no fault.
+            if decides or name == "Replicate" or fault in ("crash", "lost response"):
+                for abort_first in (False, True) if decides else (step % 2,):
+                    simulate(scenario(kind, seed, {step: fault}, abort_first))
+
+
+@both_sources
+@pytest.mark.parametrize("fault", Process.FAULTS)
+@pytest.mark.parametrize("scenario", [faulty_cutover, faulty_abort])
+def test_a_fault_at_every_step(scenario, kind, fault):
+    sweep(scenario, kind, fault)
+
+
+async def race(kind, seed):
+    world = World(kind, seed)
+    draw = world.random
+
+    async def command(name, replica, within_s):
+        await asyncio.sleep(draw.uniform(0, within_s))
+        process = Process(world, {draw.randrange(120): draw.choice(Process.FAULTS)}, replica)
+        task = getattr(process, name)()
+        if not (await asyncio.wait([task], timeout=2))[0]:
+            process.crash()
+        await ended(task)
+
+    commands = [("follow", 0.01), ("cutover", 0.1), ("cutover", 0.5), ("abort", 0.7)]
+    await asyncio.gather(*(command(name, one, within_s) for name, within_s in commands for one in world.replicas))
+    await finish(world, abort_first=True)
+
+
+@both_sources
+def test_replicators_and_aborts_race_for_two_targets(kind):
+    for seed in range(15 * ROUNDS):
+        simulate(race(kind, seed))
+
+
+async def thaws_before_deciding(source, target, attempt, abort=recovery.abort_attempt):
+    await source.thaw(attempt)
+    await asyncio.sleep(5)
+    await abort(source, target, attempt)
+
+
+async def sees_nobody(*_arguments):
+    return []
+
+
+async def reads_before_freezing(self, attempt, freeze=Keyspace.freeze):
+    leases = (await self.describe(leases=True)).leases
+    self._connection._cluster.leases[99] = 10
+    final = await freeze(self, attempt)
+    del final.leases[:]
+    final.leases.extend(leases)
+    return final
+
+
+async def ignores_a_delayed_freeze(self, attempt):
+    entry = (await self.describe()).entry
+    if entry.state == CatalogEntry.FROZEN:
+        await self.change(entry, ChangeRequest.THAW, bool, attempt=attempt)
+
+
+@pytest.mark.parametrize(
+    ("kind", "owner", "name", "bug", "symptom"),
+    [
+        (Kvorum, recovery, "abort_attempt", thaws_before_deciding, "two clusters are active"),
+        (Kvorum, Keyspace, "freeze", reads_before_freezing, "a write was lost"),
+        (Kvorum, Keyspace, "thaw", ignores_a_delayed_freeze, "the source stays frozen"),
+        (Etcd, cutover.Cutover, "_stop_etcd", sees_nobody, "two clusters are active"),
+    ],
+)
+def test_a_planted_bug_is_detected(monkeypatch, kind, owner, name, bug, symptom):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(AssertionError, match=symptom):
+        sweep(faulty_cutover, kind, "crash in flight")
