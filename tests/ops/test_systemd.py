@@ -20,7 +20,7 @@ def test_systemd_has_nothing_to_say_against_the_units(tmp_path: Path) -> None:
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     units = [path for path in UNITS.iterdir() if path.suffix in (".service", ".timer")]
-    assert len(units) == 5
+    assert len(units) == 6
     for unit in units:
         lines = unit.read_text().splitlines(keepends=True)
         for number, line in enumerate(lines):
