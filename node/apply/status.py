@@ -10,7 +10,9 @@ from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.apply.timing import ApplyTimer
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import ChildContext
+from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 
 def state_of(
@@ -28,6 +30,7 @@ def state_of(
     if quota_bytes is None:  # report the flag's value (MA15)
         quota_bytes = -1
     active = machine.alarms.active()
+    keyspace = keyspace_report(machine.replica.entry, store.revision)
     return {
         "cluster_id": child.cluster_id,
         "member_id": child.member_id,
@@ -43,11 +46,39 @@ def state_of(
         "storage_damage": health.damage,
         "storage_error": health.error,
         "compaction_hashes": [tuple(found) for found in store.compaction.hashes],
+        "keyspace": keyspace,
         "metrics": {
+            **keyspace_metrics(keyspace),
             **figures.snapshot(store, machine, reads.read_index, quota_bytes),
             **times.snapshot(),
             "etcd_mvcc_db_open_read_transactions": reads.open_reads,
             "kvorum_store_failing": int(bool(health.damage or health.error)),
             "etcd_debugging_server_alarms": alarms.figure(active),
         },
+    }
+
+
+def keyspace_report(entry: CatalogEntry, revision: int) -> dict[str, Any]:
+    """The keyspace's state and, for a replica, the replicator's last report. Times are Unix seconds, or 0."""
+    progress = entry.progress if entry.state == CatalogEntry.REPLICA else Progress()
+    return {
+        "state": CatalogEntry.State.Name(entry.state).lower(),
+        "epoch": entry.epoch,
+        "lag_revisions": max(progress.source_revision - revision, 0),
+        "caught_up_at": progress.caught_up_ms / 1000,
+        "verified_at": progress.verified_ms / 1000,
+        "error": progress.error,
+    }
+
+
+def keyspace_metrics(report: dict[str, Any]) -> MetricValues:
+    """The metrics of a `keyspace_report`."""
+    states = map(str.lower, CatalogEntry.State.keys())
+    return {
+        "kvorum_keyspace_state": [[[state], int(state == report["state"])] for state in states],
+        "kvorum_keyspace_epoch": report["epoch"],
+        "kvorum_replica_lag_revisions": report["lag_revisions"],
+        "kvorum_replica_caught_up_timestamp_seconds": report["caught_up_at"],
+        "kvorum_replica_verified_timestamp_seconds": report["verified_at"],
+        "kvorum_replica_failed": int(bool(report["error"])),
     }

@@ -89,12 +89,14 @@ groups:
           summary: '{{ $labels.cluster }}: p99 round-trip time from {{ $labels.instance }} to {{ $labels.To }} is {{ $value | humanizeDuration }}'
           description: If this latency is expected, raise --heartbeat-interval and --election-timeout.
 
+      # A cluster that is not active rejects calls by design, including the probes of proxies.
       - alert: KvorumCallsFail
         expr: >-
           sum by (cluster, instance, grpc_service, grpc_method) (rate(grpc_server_handled_total{job="etcd",
           grpc_type="unary", grpc_code=~"Unknown|DeadlineExceeded|ResourceExhausted|Internal|Unavailable|DataLoss"}[5m]))
           / sum by (cluster, instance, grpc_service, grpc_method)
           (rate(grpc_server_handled_total{job="etcd", grpc_type="unary"}[5m])) > 0.05
+          unless on (cluster, instance) min_over_time(kvorum_keyspace_state{job="etcd", state="active"}[5m]) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -116,6 +118,31 @@ groups:
         annotations:
           summary: '{{ $labels.cluster }}: {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors'
           description: Each client connection uses one. Raise the hard limit (LimitNOFILE= in the unit).
+
+      - alert: KvorumReplicaLag
+        expr: >-
+          time() - max by (cluster) (kvorum_replica_caught_up_timestamp_seconds{job="etcd"}
+          and on (cluster, instance) kvorum_keyspace_state{job="etcd", state="replica"} == 1) > 120
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the replica is more than 2 minutes behind its source'
+          description: A failover would lose these writes. Check that `kvorumctl replica follow` runs, and read its log.
+
+      - alert: KvorumReplicaFailed
+        expr: max by (cluster) (kvorum_replica_failed{job="etcd"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: replication has stopped'
+          description: '`kvorumctl replica status` shows the reason. Seed the replica again from a new snapshot.'
+
+      - alert: KvorumFrozen
+        expr: max by (cluster) (kvorum_keyspace_state{job="etcd", state="frozen"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }}: frozen by an unfinished cutover'
+          description: Run `kvorumctl replica cutover` again to finish it, or `kvorumctl replica abort`.
 
       - alert: KvorumProxyCutOff
         expr: kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy"} == 0

@@ -1,13 +1,16 @@
 """The console as people use it, in a real Chromium. Without one on PATH these tests are skipped."""
 
 import json
+import time
 
 import pytest
 
 from kvorum.client.exceptions import TOKEN_REFUSED
+from kvorum.pb.operator_pb2 import Changes, DescribeRequest, Progress, ReplicateRequest
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
+from loadtest.harness.replicas import running_replica
 from tests.calls import Api
 from tests.console.chromium import PATIENCE_MS, needs_chromium
 from tests.servers import start_proxy
@@ -71,6 +74,26 @@ def test_the_cluster_shows_who_leads(page, cluster):
     for member in cluster.members:
         assert page.get_by_role("row").filter(has_text=f"http://{member.address}").count() == 1
     page.get_by_role("img", name="Keys, now").wait_for()
+
+
+def test_a_replica_shows_its_lag_and_explains_the_other_pages(page, cluster):
+    page.allowed.append("503")
+    with running_replica(cluster) as replica, Api(replica.addresses[0]) as operator:
+        described = operator(DescribeRequest())
+        progress = Progress(source_revision=described.header.revision + 7, caught_up_ms=int(time.time() - 7200) * 1000)
+        data = Changes(progress=progress).SerializeToString()
+        operator(ReplicateRequest(id=described.entry.id, version=described.entry.version, data=data))
+        url = f"http://{replica.addresses[0]}"
+        metrics = page.request.get(f"{url}/metrics").text()
+        assert 'kvorum_keyspace_state{state="replica"} 1' in metrics
+        assert "\nkvorum_replica_lag_revisions 7" in metrics
+        page.goto(f"{url}/console/#/cluster")
+        page.get_by_text("Lag: 7 revisions. Last caught up: 2 h ago.").wait_for()
+        for name in ("keys", "live", "leases", "users"):
+            page.goto("about:blank")
+            page.goto(f"{url}/console/#/{name}")
+            page.get_by_text("This page works only on the active cluster.").wait_for()
+        page.goto("about:blank")
 
 
 def test_keys_as_a_tree_jump_over_what_is_in_a_folder(page, api):

@@ -140,6 +140,9 @@ CASES = (
             CALLS + ',grpc_service="etcdserverpb.KV",grpc_code="OK"}': "0+90x30",
             CALLS + ',grpc_service="etcdserverpb.KV",grpc_code="InvalidArgument"}': "0+90x30",
             CALLS + ',grpc_service="etcdserverpb.KV",grpc_code="Unavailable"}': "0x10 20+20x20",
+            CALLS.replace('"c"', '"standby"') + ',grpc_service="etcdserverpb.KV",grpc_code="Unavailable"}': "0+30x30",
+            'kvorum_keyspace_state{job="etcd",cluster="standby",instance="a",state="active"}': "0x30",
+            'kvorum_keyspace_state{job="etcd",cluster="c",instance="a",state="active"}': "1x30",
         },
         *(14, 20),
         {"cluster": "c", "instance": "a", "grpc_service": "etcdserverpb.KV", "grpc_method": "Put"},
@@ -161,6 +164,32 @@ CASES = (
         *(4, 5),
         {"job": "etcd", "cluster": "c", "instance": "a"},
         "c: a uses 85% of its file descriptors",
+    ),
+    Case(
+        "KvorumReplicaLag",  # the replicator dies after five minutes
+        {
+            'kvorum_replica_caught_up_timestamp_seconds{job="etcd",cluster="c",instance="a"}': "0+60x5 300x9",
+            'kvorum_keyspace_state{job="etcd",cluster="c",instance="a",state="replica"}': "1x15",
+            'kvorum_replica_caught_up_timestamp_seconds{job="etcd",cluster="source",instance="b"}': "0x15",
+            'kvorum_keyspace_state{job="etcd",cluster="source",instance="b",state="replica"}': "0x15",
+        },
+        *(10, 11),
+        {"cluster": "c"},
+        "c: the replica is more than 2 minutes behind its source",
+    ),
+    Case(
+        "KvorumReplicaFailed",
+        {'kvorum_replica_failed{job="etcd",cluster="c",instance="a"}': "0x4 1x4"},
+        *(4, 5),
+        {"cluster": "c"},
+        "c: replication has stopped",
+    ),
+    Case(
+        "KvorumFrozen",
+        {'kvorum_keyspace_state{job="etcd",cluster="c",instance="a",state="frozen"}': "0x4 1x4"},
+        *(5, 6),
+        {"cluster": "c"},
+        "c: frozen by an unfinished cutover",
     ),
     Case(
         "KvorumProxyCutOff",

@@ -3,6 +3,7 @@
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
+import { banner } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
@@ -56,6 +57,7 @@ export async function open(main, signal) {
     const focused = place.contains(document.activeElement) ? document.activeElement.dataset.act : "";
     fill(
       place,
+      banner(answering),
       [...alarms].map((alarm) => warning(alarm, names)),
       !leader && (answering.length > 0 || members.every((one) => one.error !== null)) && h("p", { className: "alarm" }, "No leader: writes fail until a quorum of members is connected."),
       silent > 0 &&

@@ -4,6 +4,7 @@ import * as api from "/console/api.js";
 import { after, count, decode, read as unescape, show, size } from "/console/bytes.js";
 import { button, fill, h } from "/console/dom.js";
 import { link } from "/console/keys.js";
+import { inactive } from "/console/keyspace.js";
 
 const KEPT = 5000;
 const SHOWN = 300;
@@ -94,7 +95,7 @@ export async function open(main, signal, parameters) {
         fill(state);
         fill(list);
         throw error;
-      } else tell(`${error.message} Retrying …`);
+      } else tell(`${inactive(error)?.textContent ?? error.message} Retrying …`);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }

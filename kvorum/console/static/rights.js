@@ -3,6 +3,7 @@
 import * as api from "/console/api.js";
 import { after, fromBase64, show } from "/console/bytes.js";
 import { h } from "/console/dom.js";
+import { inactive } from "/console/keyspace.js";
 
 const PERMISSION_DENIED = 7;
 const WORDS = { READ: "read", WRITE: "write", READWRITE: "read and write" };
@@ -34,7 +35,7 @@ export async function explained(error, page) {
       // A multi-tenant proxy rejects role queries.
     }
   }
-  return h("p", { className: "alarm" }, error.message);
+  return inactive(error) ?? h("p", { className: "alarm" }, error.message);
 }
 
 function linked(right, page) {

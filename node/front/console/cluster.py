@@ -66,6 +66,7 @@ def report(member_id: int, name: str, states: States, samples: list[dict[str, An
         "db_in_use": apply["db_size_in_use"],
         "quota": apply["quota"],
         "alarms": apply["alarms"],
+        "keyspace": apply.get("keyspace"),
         "cluster_version": apply["cluster_version"],
         "round_trips_ms": round_trips_ms(raft["metrics"]),
         "samples": samples,
