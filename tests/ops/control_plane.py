@@ -8,9 +8,12 @@ import datetime
 import json
 import secrets
 import shutil
+import ssl
 import subprocess
 import time
+import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
 
@@ -110,6 +113,13 @@ class ControlPlane:
             timeout=KUBECTL_TIMEOUT_S,
             check=False,
         )
+
+    def request(self, path: str, body: Mapping[str, Any] | None = None) -> HTTPResponse:
+        """A GET, or a POST of `body`, without kubectl's startup time and retries. Raises HTTPError."""
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
+        request = urllib.request.Request(self.url + path, json.dumps(body).encode() if body else None, headers)
+        context = ssl.create_default_context(cafile=self.folder / "ca.pem")
+        return urllib.request.urlopen(request, timeout=KUBECTL_TIMEOUT_S, context=context)
 
     def kubectl(self, *arguments: str, given: str | None = None) -> str:
         """What kubectl prints. It must succeed and warn of nothing."""

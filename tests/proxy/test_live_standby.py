@@ -1,0 +1,69 @@
+"""Python clients during a cutover with mTLS and authentication: direct, through a proxy and through the gateway."""
+
+import contextlib
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from kvorum import Client, Unavailable
+from kvorum.errors import IS_REPLICA
+from loadtest.harness.launcher import Kind, wait_until
+from loadtest.harness.proxies import running_gateway
+from loadtest.harness.replicas import replica_command, running_replica
+from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
+
+FLAGS = {"bcrypt-cost": "4"}
+TIMEOUT_S = 60
+
+
+def test_writes_watches_and_locks_continue_at_the_new_cluster():
+    with contextlib.ExitStack() as stack:
+        enter = stack.enter_context
+        source = enter(disposable_cluster(Kind.KVORUM, FLAGS, size=1))
+        source.enable_auth({})
+        replica = enter(running_replica(source, flags=FLAGS))
+        with replica.client(replica.addresses) as early:
+            early.status()
+            with pytest.raises(Unavailable, match=IS_REPLICA.message) as rejected:
+                early.put("a", "", timeout=1)
+            assert not rejected.value.maybe_applied
+
+        both, tls = [*source.addresses, *replica.addresses], source.tls
+        proxy = enter(source.proxy({"endpoints": ",".join(both), "endpoints-auto-sync-interval": "200ms"}))
+        flags = {"standby-endpoints": both[1], "cacert": tls.ca, "cert": tls.certificate, "key": tls.key}
+        gateway = enter(running_gateway(Kind.KVORUM, source.addresses, flags))
+        writers = {
+            "direct": enter(source.client(both)),
+            "synced": enter(Client(both, tls=tls, user="root", password=PASSWORD, timeout=30, auto_sync=0.2)),
+            "proxy": enter(source.client([proxy.address])),
+        }
+        # A client that only watches has no other call that would lead its login to the new cluster.
+        readers = [enter(source.client(addresses)) for addresses in (both, [proxy.address], [gateway.address])]
+        watches = [enter(client.watch(prefix="k/")) for client in (*writers.values(), *readers)]
+        locks = {name: enter(client.lock(name, ttl=60)) for name, client in writers.items()}
+        revisions = {name: [] for name in writers}
+        stop = threading.Event()
+
+        def write(name):
+            while not stop.wait(0.01):
+                revisions[name].append(writers[name].put(f"k/{name}", "").revision)
+
+        with ThreadPoolExecutor(len(writers)) as pool:
+            results = pool.map(write, writers)
+            try:
+                wait_until(lambda: all(revisions.values()), "the first writes", TIMEOUT_S)
+                command = replica_command(replica, "cutover", "--freeze-timeout=30s", source=source)
+                subprocess.run(command, stdin=subprocess.DEVNULL, timeout=TIMEOUT_S, check=True)
+            finally:
+                stop.set()
+            list(results)
+
+        for name, client in writers.items():
+            revisions[name].append(client.put(f"k/{name}", "").revision)
+            assert client.txn(when=[locks[name].held]).succeeded
+            assert client.renew_lease(locks[name].lease_id) > 0
+        expected = sorted(revision for written in revisions.values() for revision in written)
+        for watch in watches:
+            assert [watch.next(TIMEOUT_S).revision for _ in expected] == expected
