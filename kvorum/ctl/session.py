@@ -103,6 +103,10 @@ class Session:
     @property
     def limits(self) -> ClientLimits:
         """The connection limits."""
+        return self.limits_with()
+
+    def limits_with(self, **more: int) -> ClientLimits:
+        """The connection limits, with some that no flag sets."""
         from kvorum.wire.limits import ClientLimits
 
         return ClientLimits(
@@ -110,6 +114,7 @@ class Session:
             keepalive_interval_s=max(PING_INTERVAL_MIN_S, _seconds(self.given["keepalive-time"])),
             keepalive_timeout_s=_seconds(self.given["keepalive-timeout"]) or PING_TIMEOUT_S,
             backoff_max_s=1.0,
+            **more,
         )
 
     def _debug(self) -> None:

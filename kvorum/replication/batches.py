@@ -12,7 +12,8 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvorum.pb.varint import read_varint
 from kvorum.replication.interfaces import Connection, Diverged, Interrupted
 
-BATCH_BYTES: Final = 1 << 20
+BATCH_BYTES: Final = 65_000
+"""Fits a member's HTTP/2 stream window, so that an upload needs no round trip."""
 BATCH_EVENTS: Final = 1000
 """A member applies a batch in one step. Only a single revision exceeds these limits."""
 
@@ -60,7 +61,7 @@ class Events:
             first = self._revision(start)
             end = min(start + BATCH_EVENTS, bisect_right(offsets, offsets[start] + max_bytes) - 1)
             if end < self.count:
-                end = self._end_of(max(first, self._revision(end) - 1))
+                end = self._end_of(max(first, self._revision(end) - 1), end)
             yield Batch(first, self._revision(end - 1), end - start, self._response[offsets[start] : offsets[end]])
             start = end
 
@@ -68,7 +69,9 @@ class Events:
         """The parsed events of this revision and earlier ones."""
         return WatchResponse.FromString(self._response[self._offsets[0] : self._offsets[self._end_of(revision)]])
 
-    def _end_of(self, revision: int) -> int:
+    def _end_of(self, revision: int, guess: int = 0) -> int:
+        if self._revision(guess) > revision and (not guess or self._revision(guess - 1) <= revision):
+            return guess
         return bisect_right(range(self.count), revision, key=self._revision)
 
     def _revision(self, index: int) -> int:

@@ -9,7 +9,6 @@ from typing import Any, Final, NoReturn
 
 from kvorum import errors
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
-from kvorum.replication.batches import BATCH_BYTES
 from kvorum.replication.checks import Pair
 from kvorum.replication.etcd import Source
 from kvorum.replication.interfaces import RETRY_S, TRIES, Diverged, Fenced, Host, Interrupted, ReplicationError
@@ -24,6 +23,7 @@ TAKEOVER_S: Final = 3.0
 """A replicator counts as dead after this long without a heartbeat. If it is not, the takeover fences it."""
 RELEASE_TIMEOUT_S: Final = 2.0
 
+CHUNK_BYTES: Final = 1 << 20
 _ENVELOPE_BYTES: Final = 128
 """More than the other fields of a ReplicateRequest."""
 
@@ -54,7 +54,8 @@ class Claim:
         self.progress = Progress()
         """Sent with every heartbeat."""
         self.progress.CopyFrom(claimed.entry.progress)
-        self.max_bytes = max(1, min(BATCH_BYTES, max_request_bytes - _ENVELOPE_BYTES))
+        self.max_bytes = max(1, min(CHUNK_BYTES, max_request_bytes - _ENVELOPE_BYTES))
+        self.failed_writes = 0
         self._host = host
         self._exclusive = asyncio.Lock()
         """Held while the version changes or chunks are staged."""
@@ -103,6 +104,7 @@ class Claim:
             except ReplicationError as error:
                 if error.status == errors.DIVERGED:
                     raise Diverged("the source's events do not match the replica's keys") from None
+                self.failed_writes += 1
                 rejected = error.status in (errors.ENTRY_CHANGED, errors.OUT_OF_SEQUENCE)
                 if not rejected and not isinstance(error, Interrupted):
                     raise

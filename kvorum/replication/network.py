@@ -23,7 +23,7 @@ from kvorum.node.backup import checksum
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
-from kvorum.pb.operator_pb2 import Users
+from kvorum.pb.operator_pb2 import ReplicateRequest, Users
 from kvorum.pb.rpc_pb2 import SnapshotRequest, WatchCreateRequest, WatchRequest
 from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError
 from kvorum.wire.client import RpcError
@@ -31,6 +31,7 @@ from kvorum.wire.client import RpcError
 CONNECT_TIMEOUT_S: Final = 1.5
 """Long enough for one retransmitted SYN."""
 METRICS_TIMEOUT_S: Final = 5.0
+UPLOAD_POLL_S: Final = 0.001
 
 _TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.UNKNOWN, Code.INTERNAL)
 _STALE_TOKEN: Final = ("auth: invalid auth token", "auth: revision in header is old", "auth: user name is empty")
@@ -45,6 +46,7 @@ class Cluster:
         self._role = role
         checked = Settings(timeout_s=timeout, token=token, **settings)
         self._core = Core(checked)
+        self._upload_order = asyncio.Lock()
         self._tls = None if checked.context is None else settings["tls"] or TLS()
 
     @property
@@ -64,12 +66,20 @@ class Cluster:
         while True:
             address = endpoint or core.current
             try:
+                if method.request is ReplicateRequest:
+                    await self._wait_for_uploads(address)
                 return await core.ask(method, request, endpoint=address, timeout=timeout)
             except EtcdError as cause:
                 error = self._failed(cause, address)
             left -= 1
             if not left or not isinstance(error, Interrupted):
                 raise error
+
+    async def _wait_for_uploads(self, address: str) -> None:
+        """HTTP/2 interleaves large requests, so a write could otherwise arrive before its predecessor."""
+        async with self._upload_order:
+            while self._core.channel(address).queued_bytes:
+                await asyncio.sleep(UPLOAD_POLL_S)
 
     def _failed(self, error: EtcdError, address: str) -> ReplicationError:
         """Classifies an error, and prepares the next call for a retry."""

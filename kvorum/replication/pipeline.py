@@ -13,10 +13,11 @@ from kvorum.replication.claim import Claim
 from kvorum.replication.etcd import Source
 from kvorum.replication.interfaces import Diverged, cancel
 
-BUFFER_BYTES: Final = 16 * BATCH_BYTES
+BUFFER_BYTES: Final = 16 << 20
 _RESPONSE_BYTES: Final = 1024
 """The memory of a buffered response, apart from its data."""
-IN_FLIGHT: Final = 4
+IN_FLIGHT: Final = 32
+"""Concurrent writes; fewer if they exceed BATCH_BYTES."""
 LINGER_S: Final = 0.01
 """The pause after the buffer runs empty. Each write costs the replica a WAL sync."""
 
@@ -30,6 +31,7 @@ class Pipeline:
         """The last revision that the watch has delivered."""
         self._buffer: deque[Events] = deque()
         self._bytes = 0
+        self._failed_writes = 0
         self._changed = asyncio.Event()
         self._writes: deque[asyncio.Task[None]] = deque()
 
@@ -60,9 +62,9 @@ class Pipeline:
             while True:
                 await self.until(lambda: self._buffer)
                 after = await self._drain(claim, after)
-                while self._writes and self._bytes < claim.max_bytes:
+                while self._writes and self._bytes < BATCH_BYTES:
                     await self._finish_oldest()
-                if self._bytes < claim.max_bytes:
+                if self._bytes < BATCH_BYTES:
                     await asyncio.sleep(LINGER_S)
         finally:
             await cancel(self._writes)
@@ -70,10 +72,11 @@ class Pipeline:
     async def _drain(self, claim: Claim, after: int) -> int:
         group: list[Batch] = []
         size = count = 0
+        limit = min(BATCH_BYTES, claim.max_bytes)
         while self._buffer:
             events = self._buffer.popleft()
-            for batch in events.batches(after, claim.max_bytes):
-                if group and (size + len(batch.data) > claim.max_bytes or count + batch.events > BATCH_EVENTS):
+            for batch in events.batches(after, limit):
+                if group and (size + len(batch.data) > limit or count + batch.events > BATCH_EVENTS):
                     await self._start(claim, group)
                     group, size, count = [], 0, 0
                 group.append(batch)
@@ -85,9 +88,12 @@ class Pipeline:
         return after
 
     async def _start(self, claim: Claim, group: list[Batch]) -> None:
-        if len(self._writes) >= IN_FLIGHT:
-            await self._finish_oldest()
         data = b"".join([batch.data for batch in group])
+        most = max(2, IN_FLIGHT * BATCH_BYTES // max(BATCH_BYTES, len(data)))
+        # A write that is sent while an earlier one awaits its retry would be rejected too.
+        while len(self._writes) >= (most if claim.failed_writes == self._failed_writes else 1):
+            await self._finish_oldest()
+        self._failed_writes = claim.failed_writes
         previous = self._writes[-1] if self._writes else None
         self._writes.append(asyncio.create_task(claim.write(data, group[-1].last, previous)))
         while len(data) > claim.max_bytes and self._writes:  # later writes would overtake its chunks

@@ -86,6 +86,11 @@ class Channel:
         """Whether calls can be sent immediately."""
         return self._protocol is not None
 
+    @property
+    def queued_bytes(self) -> int:
+        """The request data that flow control or a full socket holds back."""
+        return 0 if self._protocol is None else self._protocol.connection.queued_bytes
+
     # Calls with callbacks.
 
     def call(

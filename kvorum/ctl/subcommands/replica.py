@@ -37,6 +37,9 @@ from kvorum.urls import split_host_port
 EXIT_RESEED: Final = 6
 """Tells a service manager that a restart will not help."""
 
+WATCH_WINDOW_BYTES: Final = 2 << 20
+"""The source sends at most this much per round trip, and may be far away."""
+
 REDRAW_S: Final = 0.5
 LOG_PROGRESS_S: Final = 30.0
 
@@ -71,7 +74,8 @@ class _Run:
         files = given["source-cacert"], given["source-cert"], given["source-key"]
         tls = Tls(*files, verify=True) if any(files) else None
         user = user_from(given["source-user"], given["source-password"], "Source password: ")
-        return self._connect("source", access(endpoints, tls, user, session.timeout_s, session.limits))
+        limits = session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES)
+        return self._connect("source", access(endpoints, tls, user, session.timeout_s, limits))
 
     def _connect(self, role: str, settings: dict[str, Any]) -> Cluster:
         cluster = connect(Cluster, {"role": role, **settings})
