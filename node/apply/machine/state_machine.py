@@ -424,7 +424,9 @@ class StateMachine:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""
         login = Login.FromString(body)
         self.users.check_login(login.name, login.hash)
-        token = f"{login.prefix}.{self.applied_index + 1}"
+        # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
+        mark = ".standby" if self.replica.rejection else ""
+        token = f"{login.prefix}{mark}.{self.applied_index + 1}"
         self._logged_in(token, pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()
 
