@@ -256,7 +256,7 @@ class WatchSession:
             return
         refused = is_refusal(code, text)
         if code and not refused:
-            if text == errors.NO_LEADER.message:
+            if text == errors.NO_LEADER.message or (code, text) in errors.NOT_ACTIVE:
                 self._end_streams(code, text)
                 return
             self._later(f"check {id(ranges)}", self._check_pause_s, lambda: self._send_check(ranges))
