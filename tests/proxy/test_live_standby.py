@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum import Client, Unavailable
+from kvorum import AuthError, Client, Unavailable
+from kvorum.client import api
 from kvorum.errors import IS_REPLICA
+from kvorum.pb.rpc_pb2 import AuthenticateRequest
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.proxies import running_gateway
 from loadtest.harness.replicas import replica_command, running_replica
@@ -67,3 +69,13 @@ def test_writes_watches_and_locks_continue_at_the_new_cluster():
         expected = sorted(revision for written in revisions.values() for revision in written)
         for watch in watches:
             assert [watch.next(TIMEOUT_S).revision for _ in expected] == expected
+
+
+def test_etcd_rejects_a_replicas_token_without_waiting_for_its_index():
+    with disposable_cluster(Kind.REFERENCE, FLAGS, size=1) as etcd:
+        etcd.enable_auth({})
+        with running_replica(etcd, flags=FLAGS) as replica, Client(replica.addresses, tls=etcd.tls) as client:
+            for _ in range(50):  # each login raises the replica's index, until it is beyond etcd's
+                token = client.call(api.AUTHENTICATE, AuthenticateRequest(name="root", password=PASSWORD)).token
+        with Client(etcd.addresses, tls=etcd.tls, token=token) as client, pytest.raises(AuthError):
+            client.put("a", "")
