@@ -105,7 +105,7 @@ class Session:
         """The connection limits."""
         return self.limits_with()
 
-    def limits_with(self, **more: int) -> ClientLimits:
+    def limits_with(self, **more: Any) -> ClientLimits:
         """The connection limits, with some that no flag sets."""
         from kvorum.wire.limits import ClientLimits
 
