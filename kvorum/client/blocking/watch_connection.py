@@ -10,7 +10,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 from weakref import WeakSet, ref
@@ -112,7 +112,10 @@ class BlockingStreams:
         self.silent_at: float | None = None
         """When the current member counts as unresponsive, if a response is expected."""
         self._patience_s = SILENCE_S
-        self._ended = threading.Event()
+        self._ended = False
+        # Not an Event, whose lock stays held if a signal handler raises inside it.
+        self._wake = threading.Lock()
+        self._wake.acquire()
         self._ready: deque[Change] | None = None
         # Weak, because both refer to this object: a cycle would keep a dropped watch's connection open.
         self._replies: ref[AsyncWatchReplies] | None = None
@@ -237,11 +240,14 @@ class BlockingStreams:
     async def pause(self, seconds: float) -> None:
         from random import uniform
 
-        self._ended.wait(self._left_s(seconds * uniform(0.5, 1.0)))
+        if not self._ended:
+            self._wake.acquire(timeout=self._left_s(seconds * uniform(0.5, 1.0)) or 0)
         self.check()
 
     def end(self) -> None:
-        self._ended.set()
+        self._ended = True
+        with suppress(RuntimeError):  # an earlier call has released it
+            self._wake.release()
         self._lines.remove(self)
 
     def check(self) -> None:
