@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from loadtest.harness.launcher import COMPILED
 from tests.live import is_live, is_long
 from tests.scheduling import Controller, Worker
-from tests.seeds import FRESH, seed
+from tests.seeds import FRESH, FULL, seed
 from tests.servers import attach_logs
 
 # Python may be told to keep nothing that it compiles. Then each worker would take half a minute for the tests alone.
@@ -49,7 +49,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{SEED} {item.nodeid}")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not FULL:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("full")])
+        items[:] = [item for item in items if not item.get_closest_marker("full")]
     for item in items:
         if is_live(item.path):
             item.add_marker(pytest.mark.live)

@@ -5,6 +5,14 @@ import random
 
 FRESH = os.environ.get("KVORUM_FRESH_SEEDS") == "1"
 
+FULL = os.environ.get("KVORUM_FULL") == "1"
+"""Set by `make test-full`."""
+
+
+def rounds(full: int, variable: str = "") -> int:
+    """The number of random cases: that of the environment variable, else `full`, or a third of it in `make test`."""
+    return int(os.environ.get(variable, full if FULL else (full + 2) // 3))
+
 
 def seed(variable: str, fixed: int = 1) -> int:
     """The value of an environment variable if it is set, else a fresh seed or `fixed`.

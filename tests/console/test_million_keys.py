@@ -11,7 +11,7 @@ from loadtest.harness.launcher import Kind, Server
 from tests.console.chromium import PATIENCE_MS, needs_chromium
 from tests.kvorum.utl.commands import restore
 
-pytestmark = needs_chromium
+pytestmark = [needs_chromium, pytest.mark.full]
 
 FOLDERS = KEYS = 1000
 MOST_BYTES = 30_000

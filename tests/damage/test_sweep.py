@@ -30,9 +30,9 @@ from tests.calls import Api
 from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
 from tests.node.apply.shell import Lines
-from tests.seeds import seed
+from tests.seeds import rounds, seed
 
-CASES = int(os.environ.get("KVORUM_DAMAGES", "16"))
+CASES = rounds(16, "KVORUM_DAMAGES")
 FLAGS = {"front-workers": "1"}
 ALL = {"key": b"\0", "range_end": b"\0"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")

@@ -26,11 +26,19 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if not differs:
         routes.append((Kind.REFERENCE, "reference_server"))
     if "route" not in metafunc.fixturenames:
-        metafunc.parametrize("kind", [kind for kind, _ in routes], ids=[kind.value for kind, _ in routes])
+        metafunc.parametrize("kind", [pytest.param(kind, id=kind.value, marks=_marks(kind)) for kind, _ in routes])
         return
     if behind_proxy.applies(metafunc) and SUBJECT is Kind.KVORUM:
         routes.append((Kind.KVORUM, "proxied_server"))
-    metafunc.parametrize(("kind", "route"), routes, ids=[route.removesuffix("_server") for _, route in routes])
+    metafunc.parametrize(
+        ("kind", "route"),
+        [pytest.param(kind, route, id=route.removesuffix("_server"), marks=_marks(kind)) for kind, route in routes],
+    )
+
+
+def _marks(kind: Kind) -> list[pytest.MarkDecorator]:
+    """A row's run against etcd checks the row's expectations, and none of kvorum's code."""
+    return [pytest.mark.full] if kind is Kind.REFERENCE else []
 
 
 @pytest.fixture(scope="session")

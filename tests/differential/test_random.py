@@ -7,7 +7,6 @@ in .hypothesis and tried first in the next run.
 """
 
 import contextlib
-import os
 from collections.abc import Iterator, Sequence
 
 import pytest
@@ -15,10 +14,11 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 
 from tests.differential.pair import Pair, Pairs
 from tests.differential.steps import Step, sequences
+from tests.seeds import rounds
 from tests.servers import start_behind, start_kvorum, start_reference
 
-EXAMPLES = int(os.environ.get("KVORUM_DIFFERENTIAL_EXAMPLES", "150"))
-PROXY_EXAMPLES = int(os.environ.get("KVORUM_DIFFERENTIAL_PROXY_EXAMPLES", "60"))
+EXAMPLES = rounds(150, "KVORUM_DIFFERENTIAL_EXAMPLES")
+PROXY_EXAMPLES = rounds(60, "KVORUM_DIFFERENTIAL_PROXY_EXAMPLES")
 
 
 @contextlib.contextmanager

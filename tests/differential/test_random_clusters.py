@@ -4,7 +4,6 @@
 """
 
 import contextlib
-import os
 from collections.abc import Iterator, Sequence
 
 import pytest
@@ -13,9 +12,10 @@ from hypothesis import given, note
 from tests.differential.pair import Pair, Pairs
 from tests.differential.steps import Step, at_clusters
 from tests.differential.test_random import many
+from tests.seeds import rounds
 from tests.servers import start_kvorum_cluster, start_reference_cluster
 
-EXAMPLES = int(os.environ.get("KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES", "30"))
+EXAMPLES = rounds(30, "KVORUM_DIFFERENTIAL_CLUSTER_EXAMPLES")
 
 
 @contextlib.contextmanager

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -47,9 +46,10 @@ from tests.differential.pair import Pairs, compare, normalise
 from tests.differential.realm import ROOT
 from tests.differential.side import delete_op, put_op, range_op
 from tests.differential.test_random import many
+from tests.seeds import rounds
 from tests.servers import start_behind, start_kvorum, start_reference
 
-EXAMPLES = int(os.environ.get("KVORUM_DIFFERENTIAL_USERS_EXAMPLES", "100"))
+EXAMPLES = rounds(100, "KVORUM_DIFFERENTIAL_USERS_EXAMPLES")
 
 NOBODY, CALLERS = 0, 4
 """Whoever calls is a number: that of nobody, or of a client that keeps the token it got last."""

@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.gateway.relay import FREE_PIPES_MAX, PIPE_BYTES, SMALL_READ_BYTES, Relay
+from tests.seeds import rounds
 
 RESET = struct.pack("ii", 1, 0)
 MANY_BYTES = 1_000_000_000
@@ -261,7 +262,7 @@ def test_ending_all_sends_what_was_read_before(bench: Bench) -> None:
     assert bench.relay.connections == 0
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=rounds(30), deadline=None)
 @given(seed=st.integers(0, 2**32), pipes_max=st.integers(0, 2))
 def test_any_order_of_sends_and_reads_gives_the_bytes_in_order(seed: int, pipes_max: int) -> None:
     draw = random.Random(seed)

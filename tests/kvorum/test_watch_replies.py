@@ -21,6 +21,7 @@ from kvorum.watch_replies import (
     split_events,
     watch_id_field,
 )
+from tests.seeds import rounds
 
 INT64 = st.integers(-(2**63), 2**63 - 1)
 UINT64 = st.integers(0, 2**64 - 1)
@@ -91,7 +92,7 @@ def test_lone_watches_with_the_same_id_share_their_bytes_and_few_are_kept() -> N
         assert len(reply._framed) <= MAX_SHARED
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=rounds(100), deadline=None)
 @given(st.lists(st.integers(0, 400), min_size=1, max_size=30), st.integers(60, 600), st.integers(-1, 300))
 def test_fragments_hold_all_events_in_order_and_stay_below_the_limit(
     sizes: list[int], limit_bytes: int, watch_id: int

@@ -18,6 +18,7 @@ from kvorum.node.raft.core.change import ChangeType
 from kvorum.pb.internal_pb2 import ClusterVersion, Founding, MemberChange, Publish
 from kvorum.pb.rpc_pb2 import Member
 from tests.node.apply.entries import MEMBER, MachineUnderTest, batch, founding, normal
+from tests.seeds import rounds
 
 
 @pytest.fixture
@@ -352,4 +353,4 @@ class Restored(RuleBasedStateMachine):
 
 
 TestRestored = Restored.TestCase
-TestRestored.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
+TestRestored.settings = settings(max_examples=rounds(60), stateful_step_count=25, deadline=None)

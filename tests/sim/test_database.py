@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position
+from tests.seeds import rounds
 from tests.sim.database import DatabaseFiles, SimulatedDatabase
 
 ROWS = st.sampled_from([b"a", b"ab", b"b", b"c\0", b"c\0\xff", b"d", b"z"])
@@ -51,7 +52,7 @@ def everything(database: Database, start: bytes, end: bytes) -> list[object]:
     ]
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=rounds(40), deadline=None)
 @given(steps=STEPS, start=ROWS, end=ROWS)
 def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | None]]], start: bytes, end: bytes) -> None:
     with tempfile.TemporaryDirectory(prefix="kvorum-sim-") as directory:

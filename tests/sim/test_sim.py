@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
+from tests.seeds import rounds
 from tests.sim.run import run
 from tests.sim.seeds import digest_under, run_seeds
 
-SEEDS = int(os.environ.get("KVORUM_SIM_SEEDS", "40"))
+SEEDS = rounds(40, "KVORUM_SIM_SEEDS")
 
 
 @pytest.mark.parametrize("seed", [3, 7])

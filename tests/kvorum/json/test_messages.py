@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvorum.json.messages import MAX_DEPTH, JsonError, decode, decode_bytes, encode, parse
 from kvorum.pb import mvcc_pb2, rpc_pb2
 from kvorum.pb.auth_pb2 import Permission
+from tests.seeds import rounds
 
 
 def read(text: str, message: Message) -> Any:
@@ -229,7 +230,7 @@ messages = st.one_of(
 
 
 @given(messages)
-@settings(max_examples=200)
+@settings(max_examples=rounds(200))
 def test_encoding_agrees_with_the_protobuf_library_and_decodes_back(message: Message) -> None:
     text = encode(message)
     assert orjson.loads(text) == json_format.MessageToDict(message, preserving_proto_field_name=True)

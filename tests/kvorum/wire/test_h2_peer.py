@@ -17,6 +17,7 @@ from kvorum.wire.calls import ClientStream, UnaryClientCall
 from kvorum.wire.limits import ClientLimits, ServerLimits
 from tests.kvorum.wire.peer import ClientPeer, ServerPeer, message, request_fields
 from tests.kvorum.wire.serving import Echo
+from tests.seeds import rounds
 
 SETTING = st.sampled_from(
     [{h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: size} for size in (0, 1, 100, 20_000, 65_535, 1_000_000)]
@@ -137,7 +138,7 @@ class H2Client:
 
 
 @given(st.lists(STEP, max_size=12))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=rounds(60), deadline=None)
 def test_server_core_with_h2_as_the_client(steps: list[tuple[Any, ...]]) -> None:
     client = H2Client()
     for step in steps:
@@ -283,7 +284,7 @@ class H2Server:
 
 
 @given(st.lists(CALL, max_size=12))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=rounds(60), deadline=None)
 def test_client_core_with_h2_as_the_server(steps: list[tuple[Any, ...]]) -> None:
     server = H2Server()
     for step in steps:

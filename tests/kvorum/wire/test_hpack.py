@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from kvorum.wire import hpack, huffman
 from kvorum.wire.hpack import Decoder, Encoder, HeaderListTooLarge, HpackError
 from kvorum.wire.hpack_tables import HUFFMAN_CODES, STATIC_TABLE
+from tests.seeds import rounds
 
 NAMES = st.sampled_from([b":path", b":authority", b"content-type", b"token", b"grpc-timeout", b"x" * 60])
 FIELD = st.tuples(NAMES | st.binary(min_size=1, max_size=80), st.binary(max_size=200) | st.sampled_from([b"a", b"b"]))
@@ -76,7 +77,7 @@ def test_stateless_blocks_leave_the_table_alone(fields: list[hpack.Field]) -> No
 
 
 @given(st.binary(max_size=60))
-@settings(max_examples=500)
+@settings(max_examples=rounds(500))
 def test_any_octets_decode_as_the_oracle_does_or_are_refused(block: bytes) -> None:
     decoder = Decoder(1 << 20)
     try:

@@ -17,6 +17,7 @@ from kvorum.wire.server_calls import ServerStream
 from kvorum.wire.server_connection import ServerConnection
 from tests.kvorum.wire.peer import ClientPeer, Peer, ServerPeer, body, data, message, request_fields
 from tests.kvorum.wire.serving import Echo
+from tests.seeds import rounds
 
 
 class Log:
@@ -215,7 +216,7 @@ def mutate(octets: bytes, mutations: list[tuple[int, str, int]]) -> bytes:
 
 
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=rounds(400), deadline=None)
 def test_a_damaged_exchange_never_raises_in_a_server(mutations: list[tuple[int, str, int]], step: int) -> None:
     log = Log()
     peer, octets = server_exchange(log)
@@ -232,7 +233,7 @@ def test_a_damaged_exchange_never_raises_in_a_server(mutations: list[tuple[int, 
 
 
 @given(st.lists(MUTATION, min_size=1, max_size=6), st.integers(1, 400))
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=rounds(400), deadline=None)
 def test_a_damaged_exchange_never_raises_in_a_client(mutations: list[tuple[int, str, int]], step: int) -> None:
     replies = ReplyLines()
     peer, octets = client_exchange(replies)
@@ -246,7 +247,7 @@ def test_a_damaged_exchange_never_raises_in_a_client(mutations: list[tuple[int, 
 
 
 @given(st.binary(max_size=600))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=rounds(300), deadline=None)
 def test_random_octets_never_raise(octets: bytes) -> None:
     peer = ServerPeer().started()
     peer.feed(octets)

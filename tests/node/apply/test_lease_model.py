@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, GAP_S, LEASE_TABLE, RETRY_S, WAIT, Lessor
+from tests.seeds import rounds
 
 ELECTION_S = 1.0
 SLOT_S = 0.25
@@ -184,4 +185,4 @@ class Leases(RuleBasedStateMachine):
 
 
 LeasesTest = Leases.TestCase
-LeasesTest.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+LeasesTest.settings = settings(max_examples=rounds(150), stateful_step_count=40, deadline=None)

@@ -12,6 +12,7 @@ from kvorum.node.backup.page import PAGE_BYTES, Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import write_database
 from loadtest.harness.launcher import reference_tool
+from tests.seeds import rounds
 
 
 def stored(tmp_path_factory, buckets):
@@ -40,7 +41,7 @@ KEYS = st.binary(min_size=1, max_size=40) | st.builds(bytes.ljust, st.binary(min
 VALUES = st.binary(max_size=60) | st.integers(3900, 9000).map(bytes)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=rounds(150), deadline=None)
 @given(st.dictionaries(st.binary(min_size=1, max_size=12), st.dictionaries(KEYS, VALUES, max_size=60), max_size=5))
 def test_what_was_written_is_read(tmp_path_factory, buckets):
     path = stored(tmp_path_factory, buckets)
@@ -104,7 +105,7 @@ def test_one_valid_beginning_is_enough(large):
     assert contents(large) == whole
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=rounds(300), deadline=None)
 @given(data=st.data())
 def test_a_changed_byte_is_read_or_refused_and_never_followed_out_of_the_file(tmp_path_factory, data):
     """No cycle, no crash: rows come out, or Damaged says why."""

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.wal import EtcdLog
 from tests.node.backup.log_files import LogFiles, entries, entry, snapshot, state
+from tests.seeds import rounds
 
 
 def data(log: EtcdLog, after_index: int = 0) -> list[tuple[int, bytes]]:
@@ -103,7 +104,7 @@ def types(content: bytes) -> set[int]:
     return found
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=rounds(200), deadline=None)
 @given(changes=st.lists(st.tuples(st.integers(0, 1200), st.integers(0, 255)), min_size=1, max_size=3))
 def test_any_change_is_noticed(changes: list[tuple[int, int]]) -> None:
     """It is refused, or it looks like a torn end: then what is left was there before."""

@@ -4,15 +4,14 @@
 test's name and replays exactly.
 """
 
-import os
-
 import pytest
 
 from tests import seeds
 from tests.node.raft.core_trouble import TroubledGroup
+from tests.seeds import rounds
 
 FIRST = seeds.seed("KVORUM_RAFT_FIRST_SEED", 0)
-SEEDS = int(os.environ.get("KVORUM_RAFT_SEEDS", "80"))
+SEEDS = rounds(80, "KVORUM_RAFT_SEEDS")
 STEPS = 8000
 
 

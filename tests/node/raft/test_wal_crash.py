@@ -16,6 +16,7 @@ from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDisk
 from tests.node.raft.wal_logs import METADATA, content, create, entry, everything, reopen, segment_names
+from tests.seeds import rounds
 
 State = tuple[int, tuple[Entry, ...], HardState, SnapshotRecord]
 
@@ -100,7 +101,7 @@ def test_every_sector_not_written_of_the_last_record_opens_without_it() -> None:
             assert everything(log) == [entry(1, size=10), entry(2, size=700)]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=rounds(300), deadline=None)
 @given(st.data())
 def test_one_flipped_bit_before_the_last_record_is_refused_with_file_and_offset(data: st.DataObject) -> None:
     # Zeros in the data look like sectors that were not written; the records behind tell that they were.
@@ -191,7 +192,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=rounds(400), deadline=None)
 @given(steps, st.integers(0, 2**32))
 def test_power_loss_leaves_what_was_synced_and_whole_records_of_the_rest(
     script: list[tuple[str, int, int]], seed: int

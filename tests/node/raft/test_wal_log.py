@@ -18,6 +18,7 @@ from kvorum.node.raft.wal.record import SnapshotRecord, record_size
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
 from tests.node.raft.wal_logs import METADATA, SMALL, content, create, entry, everything, reopen, segment_names
+from tests.seeds import rounds
 
 
 class TestOnTheRealDisk:
@@ -418,7 +419,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=rounds(150), deadline=None)
 @given(steps, st.sampled_from([0, 1500, 1 << 20]))
 def test_against_a_list_of_entries(script: list[Step], cache_bytes: int) -> None:
     disk = SimulatedDisk()

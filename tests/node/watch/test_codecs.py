@@ -26,6 +26,7 @@ from kvorum.node.watch.watcher import event_field
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.pb.varint import varint
+from tests.seeds import rounds
 
 numbers = st.integers(0, 2**63 - 1)
 small = st.binary(max_size=20)
@@ -37,7 +38,7 @@ def without_prev(some: list[tuple[bool, bytes, bytes, bytes | None]]) -> list[tu
     return [(is_delete, key, kv, None) for is_delete, key, kv, _ in some]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=rounds(100), deadline=None)
 @given(
     numbers, numbers, changes, st.booleans(), st.lists(st.tuples(numbers, changes), max_size=3), st.binary(max_size=9)
 )
@@ -70,7 +71,7 @@ def test_events(
     assert refused == History(one, two, one, 5, True, [])
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=rounds(100), deadline=None)
 @given(
     st.one_of(
         st.builds(MarkerRequest, numbers, st.booleans(), st.booleans()),
@@ -89,7 +90,7 @@ def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
     assert decode_ask(b"..." + encode_ask(ask), 3) == ask
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=rounds(100), deadline=None)
 @given(
     st.lists(
         st.one_of(

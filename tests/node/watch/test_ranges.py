@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from kvorum.node.watch.ranges import CACHED_KEYS, Range, RangeIndex, _Node
 from kvorum.ranges import covers
+from tests.seeds import rounds
 
 keys = st.binary(max_size=3).map(lambda key: bytes(byte % 4 for byte in key) or b"\0")
 ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
@@ -20,7 +21,7 @@ def is_range(key_range: Range) -> bool:
 ranges = st.tuples(keys, ends).filter(is_range)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=rounds(200), deadline=None)
 @given(st.lists(st.tuples(ranges, st.booleans()), max_size=60), st.lists(keys, max_size=20))
 def test_match_finds_the_ranges_that_hold_a_key(steps: list[tuple[Range, bool]], asked: list[bytes]) -> None:
     index: RangeIndex[Range] = RangeIndex()

@@ -11,6 +11,7 @@ from kvorum.node.watch import catchup, large, outbox, registry
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_alike, finish, play
 from tests.node.watch.oracle import StreamOracle
+from tests.seeds import rounds
 
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),
@@ -92,7 +93,7 @@ class Script:
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
-@settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=rounds(60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(steps=st.lists(step, max_size=80))
 def test_every_revision_once_in_order_and_whole(
     sizes: tuple[int, int, int, int], steps: list[tuple[str, int, int, int]]
@@ -107,7 +108,7 @@ def test_every_revision_once_in_order_and_whole(
 @pytest.mark.parametrize("slice_events", [1, large.SLICE_EVENTS])
 def test_long_histories(seed: int, slice_events: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large, "SLICE_EVENTS", slice_events)
-    for number in range(seed, seed + 25):
+    for number in range(seed, seed + rounds(25)):
         random = Random(number)
         script = Script(*random.choice(SIZES))
         for _ in range(random.randrange(100, 400)):

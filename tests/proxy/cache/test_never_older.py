@@ -32,6 +32,7 @@ from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
 from kvorum.proxy.cache.shared import REGION_BYTES, SharedInvalidations
 from kvorum.ranges import covers
+from tests.seeds import rounds
 
 KEYS = (b"a", b"a/1", b"a/2", b"a/2/x", b"b", b"b/1", b"c")
 RANGES = ((b"a", b"b"), (b"a/", b"a0"), (b"b", b"c"), (b"\0", b"\0"), (b"a/2", b"c"), (b"b", b"\0"))
@@ -329,6 +330,6 @@ class CachedByTwo(Cached):
 
 
 TestTwoWorkers = CachedByTwo.TestCase
-TestTwoWorkers.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
+TestTwoWorkers.settings = settings(max_examples=rounds(100), stateful_step_count=50, deadline=None)
 TestNeverOlder = Cached.TestCase
-TestNeverOlder.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
+TestNeverOlder.settings = settings(max_examples=rounds(100), stateful_step_count=50, deadline=None)

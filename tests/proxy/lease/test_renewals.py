@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvorum.pb.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader
 from kvorum.proxy.lease import renewals as module
 from kvorum.proxy.lease.renewals import MAX_IN_FLIGHT, MAX_INTERVAL_S, REPEAT_S, Renewals
+from tests.seeds import rounds
 
 A, B, C = 1, 2, 3
 LEASE = 77
@@ -311,7 +312,7 @@ class Member:
 asks = st.tuples(st.floats(0.0, 1.5), st.integers(1, 4), st.sampled_from((1, 2, 3, 99)))
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=rounds(150), deadline=None)
 @given(st.lists(asks, max_size=60), st.floats(0.0, 0.09))
 def test_leases_live_as_at_a_member_with_fewer_renewals(schedule: list[tuple[float, int, int]], delay_s: float) -> None:
     core = Renewals()

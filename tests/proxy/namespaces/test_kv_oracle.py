@@ -24,6 +24,7 @@ from kvorum.proxy.namespaces import calls
 from kvorum.proxy.namespaces.namespace import Namespace
 from tests.node.apply.mvcc.model import Model
 from tests.node.apply.mvcc.test_model import DELETES, PUTS, RANGES, outcome, txns
+from tests.seeds import rounds
 
 PREFIXES = (b"t/", b"\xff", b"a\xff", b"a", b"\0")
 
@@ -98,4 +99,4 @@ class TwoModels(RuleBasedStateMachine):
 
 
 TestTwoModels = TwoModels.TestCase
-TestTwoModels.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestTwoModels.settings = settings(max_examples=rounds(60), stateful_step_count=30, deadline=None)

@@ -67,6 +67,7 @@ def test_each_sees_only_its_own(proxies: tuple[str, str]) -> None:
     expect_success(*(begin(proxy, rows) for proxy in proxies))
 
 
+@pytest.mark.full
 def test_a_compaction_changes_nothing_for_who_does_not_look_back(
     proxies: tuple[str, str], kvorum_server: Server
 ) -> None:

@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 from kvorum.proxy.tenants.usage import UNKNOWN_OUTCOME_S, Growth, Usage
+from tests.seeds import rounds
 
 
 def kv(key: bytes, value: bytes = b"") -> KeyValue:
@@ -252,4 +253,4 @@ class OneProxy(RuleBasedStateMachine):
 
 
 TestOneProxy = OneProxy.TestCase
-TestOneProxy.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+TestOneProxy.settings = settings(max_examples=rounds(100), stateful_step_count=40, deadline=None)

@@ -16,6 +16,7 @@ from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_alike, finish, play
 from tests.node.watch.oracle import StreamOracle
 from tests.proxy.watch.assembly import ProxyWorld
+from tests.seeds import rounds
 
 OPERATIONS = [
     *("put", "put", "put", "put", "txn", "txn", "delete", "compact"),
@@ -132,7 +133,7 @@ def play_all(sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)
-@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=rounds(40), deadline=None, suppress_health_check=list(HealthCheck))
 @given(steps=st.lists(step, max_size=80))
 def test_every_revision_once_in_order_and_whole(
     sizes: tuple[int, int, int], steps: list[tuple[str, int, int, int]]
@@ -142,7 +143,7 @@ def test_every_revision_once_in_order_and_whole(
 
 @pytest.mark.parametrize("seed", range(0, 80, 20))
 def test_long_histories(seed: int) -> None:
-    for number in range(seed, seed + 20):
+    for number in range(seed, seed + rounds(20)):
         random = Random(number)
         sizes = random.choice(SIZES)
         steps = [

@@ -28,6 +28,7 @@ from kvorum.pb.rpc_pb2 import (
 from tests.node.apply.mvcc.model import LEASES, Model
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest
 from tests.node.test_guarded_txn import guarded
+from tests.seeds import rounds
 
 KEYS = st.sampled_from([b"a", b"a\0", b"a\0\xff", b"b", b"ba", b"c", b"\xff"])
 ENDS = st.sampled_from([b"", b"\0", b"b", b"bb", b"z", b"a", b"\xff\xff"])
@@ -268,5 +269,5 @@ class StoreMachine(RuleBasedStateMachine):
 
 TestStore = StoreMachine.TestCase
 TestStore.settings = settings(
-    max_examples=60, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=rounds(60), stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
 )

@@ -22,6 +22,7 @@ from kvorum.node.backup.writer import Row, write_database
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmType, PutRequest, RangeRequest, RangeResponse
 from tests.node.apply.entries import IDENTITY, MachineUnderTest
+from tests.seeds import rounds
 
 KEEPS = (mark(2, 0), key_value(b"a", 2, 2, 1, b"1", 0))
 
@@ -136,7 +137,7 @@ WHOLE = content(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=rounds(60), deadline=None)
 @given(
     changes=st.lists(
         st.tuples(st.integers(2, len(WHOLE) // 4096 - 1), st.integers(0, 220), st.integers(0, 255)),
