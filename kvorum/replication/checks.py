@@ -12,7 +12,7 @@ from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress, Users
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.replication.batches import Overtaken
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import RETRY_S, Diverged, Host, ReplicationError, retried, together
+from kvorum.replication.interfaces import RETRY_S, Diverged, Host, ReplicationError, Unsuitable, retried, together
 from kvorum.replication.keyspace import Keyspace, state_name
 
 COMPARED_REVISIONS: Final = 16
@@ -40,7 +40,7 @@ def auth_version(users: Users) -> tuple[int, bool]:
 def require_replica(entry: CatalogEntry) -> None:
     """Raises unless the target can be written to."""
     if entry.state != CatalogEntry.REPLICA:
-        raise ReplicationError(
+        raise Unsuitable(
             f"the cluster at --endpoints is {state_name(entry)}, not a replica: "
             "seed one with `kvorumutl snapshot restore --replica`"
         )
@@ -51,7 +51,7 @@ def require_replica(entry: CatalogEntry) -> None:
 def require_source(entry: CatalogEntry) -> None:
     """Raises unless the source has the latest writes."""
     if entry.state not in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
-        raise ReplicationError(f'the source is in the state "{state_name(entry)}": --source must be the active cluster')
+        raise Unsuitable(f'the source is in the state "{state_name(entry)}": --source must be the active cluster')
 
 
 def require_capacity(source: Description, replica: Description) -> None:
@@ -87,7 +87,7 @@ async def check_pair(source: Source, target: Keyspace, host: Host, *, thorough: 
     verified = None
     if comparable and (thorough or not known or not has_history):
         verified = await compare_hashes(source, target, replica.header.revision, replica.compact_revision, host)
-    if verified is None and has_history:
+    if verified is None and (has_history or (not known and replica.header.revision > 1)):
         try:
             await retried(lambda: _compare_history(source, target, replica.header.revision, origin.compact_revision))
         except Overtaken:
@@ -103,9 +103,9 @@ def _check_descriptions(source: Description, replica: Description, is_kvorum: bo
         raise ReplicationError("--source and --endpoints name the same cluster")
     require_source(theirs)
     if is_kvorum and ours.lineage not in (0, theirs.lineage):
-        raise ReplicationError(f"the source has another lineage: {_FOREIGN}")
+        raise Unsuitable(f"the source has another lineage: {_FOREIGN}")
     if is_kvorum and theirs.epoch < ours.epoch:
-        raise ReplicationError(f"the source is at epoch {theirs.epoch}, and was replaced at epoch {ours.epoch}")
+        raise Unsuitable(f"the source is at epoch {theirs.epoch}, and was replaced at epoch {ours.epoch}")
     for name, there, here in (
         ("revision", source.header.revision, replica.header.revision),
         ("compact revision", source.compact_revision, replica.compact_revision),
@@ -149,6 +149,7 @@ async def _compare_history(source: Source, target: Keyspace, last: int, compacte
     """Compares the replica's latest revisions. This is quick, and needs no equal compact revisions."""
     first = min(last, max(2, compacted + 1, last - COMPARED_REVISIONS + 1))
     partial = first == compacted
+    ours = None
     try:
         async with asyncio.timeout(COMPACTED_HISTORY_TIMEOUT_S if partial else HISTORY_TIMEOUT_S):
             ours = await _last_puts(target, first, last)
@@ -156,6 +157,8 @@ async def _compare_history(source: Source, target: Keyspace, last: int, compacte
                 return  # the compaction may have removed the whole revision
             theirs = await _last_puts(source, first, last)
     except TimeoutError:
+        if partial and ours is None:
+            return  # the revision has no events left, or was bumped
         raise ReplicationError(f"the source did not send revision {last}: it is overloaded, or {_FOREIGN}") from None
     if ours != theirs:
         raise Diverged(f"revisions {first} to {last} differ at the source: {_FOREIGN}")

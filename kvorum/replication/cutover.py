@@ -67,6 +67,7 @@ class Cutover:
         self._now = asyncio.get_running_loop().time
         self._claim: Claim | None = None
         self._attempt: Attempt | None = None
+        self._source_changed = False
         self._frozen_at: float | None = None
         self.pause_s: float | None = None
         """From the freeze to the promotion, if this run did both."""
@@ -226,25 +227,42 @@ class Cutover:
         attempt = replica.entry.attempt
         if attempt.source_id or await self._listening(attempt):
             try:
-                await _require_unchanged(await source_of(self._connection, attempt), replica)
+                source = await source_of(self._connection, attempt)
+                now = await source.describe()
             except Interrupted:
                 if len(await self._listening(attempt)) == len(attempt.source_endpoints):
                     raise
+            else:
+                if not _is_unchanged(source, now, replica):
+                    await self._reject_seal(source, attempt)
+
+    async def _reject_seal(self, source: Source, attempt: Attempt) -> NoReturn:
+        """Closes the attempt, so that no rerun promotes it once the source has stopped."""
+        text = "the source was thawed, or has changed since the final copy: keep it running, or start it again"
+        try:
+            await abort_attempt(source, self._target, attempt)
+        except ReplicationError as error:
+            text += f". Run `replica abort` before another cutover: {error}"
+        raise ReplicationError(text)
 
     async def _promote(self, replica: Description) -> Description:
         attempt = replica.entry.attempt
         try:
             if not attempt.source_id:
                 await alongside(self._stop_etcd(attempt), self._guard(replica))
-            promoted = await self._target.change(
-                replica.entry,
-                ChangeRequest.PROMOTE,
-                in_phase(attempt, Attempt.PROMOTED),
-                attempt=attempt,
-                revision=replica.header.revision,
-            )
+            if not self._source_changed:
+                promoted = await self._target.change(
+                    replica.entry,
+                    ChangeRequest.PROMOTE,
+                    in_phase(attempt, Attempt.PROMOTED),
+                    attempt=attempt,
+                    revision=replica.header.revision,
+                )
         except ReplicationError as error:
-            raise ReplicationError(f"{error}\nThe cutover is unfinished. {UNFINISHED}") from None
+            if not self._source_changed:
+                raise ReplicationError(f"{error}\nThe cutover is unfinished. {UNFINISHED}") from None
+        if self._source_changed:
+            await self._reject_seal(Etcd(self._connection), attempt)
         if self._frozen_at is not None:
             self.pause_s = self._now() - self._frozen_at
         return promoted
@@ -260,18 +278,16 @@ class Cutover:
                 raise ReplicationError(f"etcd still accepts connections at {', '.join(listening)}")
             await asyncio.sleep(STOP_POLL_S)
 
-    async def _guard(self, replica: Description) -> NoReturn:
-        """Detects a disarmed alarm or changed users for as long as etcd responds, and then closes the attempt."""
+    async def _guard(self, replica: Description) -> None:
+        """Returns on a disarmed alarm or changed users, which it can detect for as long as etcd responds."""
         source, attempt = Etcd(self._connection), replica.entry.attempt
-        while True:
+        while not self._source_changed:
             await asyncio.sleep(GUARD_S)
             try:
                 now = await source.describe()
             except ReplicationError:
                 continue  # it is being stopped
-            if is_source_of(now, attempt) and not _is_unchanged(source, now, replica):
-                await abort_attempt(source, self._target, attempt)
-                raise ReplicationError("etcd has changed since the final copy: keep it running, or start it again")
+            self._source_changed = is_source_of(now, attempt) and not _is_unchanged(source, now, replica)
 
     async def _listening(self, attempt: Attempt) -> list[str]:
         results = await together(*map(self._connection.listens, attempt.source_endpoints))

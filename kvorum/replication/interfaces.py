@@ -41,6 +41,10 @@ class Fenced(ReplicationError):
     """Another process has changed the catalog entry."""
 
 
+class Unsuitable(ReplicationError):
+    """A cluster is not in the role that the command requires, so a restart of the command does not help."""
+
+
 class Diverged(ReplicationError):
     """The replica cannot follow this source without a new seed."""
 

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import cached_property, partial
 from typing import Any, Final, NoReturn
 
@@ -29,7 +29,7 @@ from kvorum.replication import recovery
 from kvorum.replication.cutover import Cutover, Options
 from kvorum.replication.etcd import open_source
 from kvorum.replication.follow import Follower
-from kvorum.replication.interfaces import Diverged, Host, Interrupted, ReplicationError, alongside
+from kvorum.replication.interfaces import Diverged, Host, Interrupted, ReplicationError, Unsuitable, alongside
 from kvorum.replication.keyspace import Keyspace, state_name
 from kvorum.replication.network import Cluster
 from kvorum.urls import split_host_port
@@ -113,6 +113,8 @@ def _command(body: Callable[[_Run], Coroutine[Any, Any, None]]) -> Callable[[Inv
         except Diverged as error:
             hint = "Check --source, or seed the replica again from a new snapshot."
             raise CommandFailed(str(error), EXIT_RESEED, hint) from None
+        except Unsuitable as error:
+            raise CommandFailed(str(error), EXIT_RESEED) from None
         except ReplicationError as error:
             raise CommandFailed(str(error)) from None
 
@@ -202,7 +204,13 @@ async def cutover(run: _Run) -> None:
 async def _run_hook(command: str, endpoints: Sequence[str]) -> None:
     _log(f"Stopping etcd at {', '.join(endpoints)}")
     process = await asyncio.create_subprocess_shell(command, stdout=sys.stderr)
-    if code := await process.wait():
+    try:
+        code = await process.wait()
+    except asyncio.CancelledError:
+        with suppress(ProcessLookupError):
+            process.terminate()
+        raise
+    if code:
         raise ReplicationError(f"the --stop-source command failed with exit status {code}")
 
 
@@ -241,7 +249,11 @@ async def _can_decide(target: Keyspace, attempt_ids: list[int]) -> bool:
     except Interrupted as error:
         _log(f"The replica is unavailable: {error}")
         return False
-    return entry.state in (CatalogEntry.REPLICA, CatalogEntry.ACTIVE) and entry.attempt.id in attempt_ids
+    if entry.state == CatalogEntry.ACTIVE or (
+        entry.state == CatalogEntry.FROZEN and entry.attempt.id not in attempt_ids
+    ):
+        raise CommandFailed("cannot abort: the replica was promoted", hint="Retire or stop the source instead.")
+    return entry.state == CatalogEntry.REPLICA and entry.attempt.id in attempt_ids
 
 
 @_command

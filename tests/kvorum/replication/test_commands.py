@@ -5,6 +5,8 @@ import functools
 
 import pytest
 
+from kvorum.cli.commands import CommandFailed
+from kvorum.ctl.subcommands.replica import _can_decide
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
 from kvorum.replication import etcd, recovery
@@ -182,7 +184,7 @@ async def test_an_alarm_that_is_disarmed_at_the_prompt_prevents_the_promotion():
     process.cutover()
     await asyncio.sleep(2)
     world.source.alarms.clear()
-    with pytest.raises(ReplicationError, match="etcd has changed"):
+    with pytest.raises(ReplicationError, match="has changed since the final copy"):
         await process.task
     assert world.replica.entry.attempt.phase == Attempt.ABORTED
 
@@ -202,6 +204,51 @@ async def test_a_sealed_replica_is_not_promoted_after_a_forced_thaw(kind):
     with pytest.raises(ReplicationError, match="was thawed"):
         await Process(world).cutover()
     assert world.source.writable and world.replica.entry.state == CatalogEntry.REPLICA
+    assert world.replica.entry.attempt.phase == Attempt.ABORTED
+
+
+@simulated
+async def test_etcd_stops_just_after_a_change_was_detected(monkeypatch):
+    world = quiet_world(Etcd)
+    process = Process(world)
+    described, describe = asyncio.Event(), etcd.Etcd.describe
+
+    async def observed(self):
+        description = await describe(self)
+        described.set()
+        return description
+
+    async def stop(_endpoints):
+        world.source.alarms.clear()
+        monkeypatch.setattr(etcd.Etcd, "describe", observed)
+        await described.wait()
+        world.source.running = False
+
+    process.stop_source = stop
+    with pytest.raises(ReplicationError, match="has changed since the final copy"):
+        await process.cutover()
+    assert world.replica.entry.attempt.phase == Attempt.ABORTED
+
+
+@simulated
+async def test_a_forced_thaw_is_rejected_after_a_forced_promotion():
+    world = quiet_world(Kvorum)
+    world.replica.entry.state = CatalogEntry.ACTIVE
+    with pytest.raises(CommandFailed, match="was promoted"):
+        await _can_decide(Process(world).target, [5])
+
+
+@both_sources
+@simulated
+async def test_a_foreign_source_with_the_same_compact_revision(kind):
+    world = quiet_world(kind)
+    world.replica.compacted = world.replica.revision
+    other_history(world, compacted=world.replica.revision)
+    world.source.put()
+    process = Process(world)
+    with pytest.raises(Diverged):
+        await process.follow()
+    assert not writes(process)
 
 
 @simulated
