@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster test test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster test test-full test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -42,6 +42,9 @@ cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379,
 test: lint  ## the whole test suite, with lint and types; JOBS=4 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
 	$(BIN)/python -m pytest $(PARALLEL) --durations=20 $(ARGS)
+
+test-full:  ## `make test` with three times the random cases, and the tests marked `full`
+	KVORUM_FULL=1 $(MAKE) --no-print-directory test
 
 test-fast: lint types  ## lint, types and the tests without real processes or long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not live and not long' $(ARGS)
@@ -96,9 +99,10 @@ restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentic
 cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks that nothing is lost (needs Go): from kvorum, or ETCD=BINARY
 	$(BIN)/python -m loadtest.cutover.scenario $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
 
-sim: $(VENV)/installed-test  ## simulated clusters and groups of raft cores: SEEDS=1000 by default, or one SEED of a cluster with its trace
+sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)
 	$(if $(SEED),,KVORUM_RAFT_SEEDS=$(or $(SEEDS),1000) $(BIN)/python -m pytest tests/node/raft/test_core_properties.py)
+	$(if $(SEED),,KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/replication/test_simulation.py)
 
 upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and the whole suite with them
 	rm -rf $(VENV)
