@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvorum import __version__
-from kvorum.node.links.requests import AUTHENTICATED, Op
+from kvorum.node.links.requests import AUTHENTICATED, IN_KEYSPACE, Op
 
 
 class Capability(NamedTuple):
@@ -36,8 +36,9 @@ VALUE_POINTERS: Final = Capability("value-pointers", frozenset(), store_format=3
 REPLICATION: Final = Capability(
     "replication", frozenset({Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL}), store_format=4
 )
+KEYSPACES: Final = Capability("keyspaces", frozenset({Op.KEYSPACE_CREATE}), IN_KEYSPACE, store_format=5)
 
-CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION)
+CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES)
 
 
 class Release(NamedTuple):

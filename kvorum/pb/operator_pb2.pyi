@@ -11,17 +11,19 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class CatalogEntry(_message.Message):
-    __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress")
+    __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress", "name", "settings", "imported_row")
     class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACTIVE: _ClassVar[CatalogEntry.State]
         REPLICA: _ClassVar[CatalogEntry.State]
         FROZEN: _ClassVar[CatalogEntry.State]
         RETIRED: _ClassVar[CatalogEntry.State]
+        IMPORTING: _ClassVar[CatalogEntry.State]
     ACTIVE: CatalogEntry.State
     REPLICA: CatalogEntry.State
     FROZEN: CatalogEntry.State
     RETIRED: CatalogEntry.State
+    IMPORTING: CatalogEntry.State
     ID_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -30,6 +32,9 @@ class CatalogEntry(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     REPLICATOR_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    IMPORTED_ROW_FIELD_NUMBER: _ClassVar[int]
     id: int
     lineage: int
     state: CatalogEntry.State
@@ -38,7 +43,60 @@ class CatalogEntry(_message.Message):
     attempt: Attempt
     replicator: str
     progress: Progress
-    def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ...) -> None: ...
+    name: str
+    settings: Settings
+    imported_row: bytes
+    def __init__(self, id: _Optional[int] = ..., lineage: _Optional[int] = ..., state: _Optional[_Union[CatalogEntry.State, str]] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., replicator: _Optional[str] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., name: _Optional[str] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., imported_row: _Optional[bytes] = ...) -> None: ...
+
+class Settings(_message.Message):
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions")
+    QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    quota_bytes: int
+    retention_seconds: int
+    retention_revisions: int
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ...) -> None: ...
+
+class ListRequest(_message.Message):
+    __slots__ = ("names", "after_id", "known_digest", "usage")
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    AFTER_ID_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    USAGE_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    after_id: int
+    known_digest: int
+    usage: bool
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ...) -> None: ...
+
+class Catalog(_message.Message):
+    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACES_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    header: _rpc_pb2.ResponseHeader
+    digest: int
+    keyspaces: _containers.RepeatedCompositeFieldContainer[Description]
+    more: bool
+    free_bytes: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ...) -> None: ...
+
+class CreateRequest(_message.Message):
+    __slots__ = ("name", "nonce", "lineage", "settings", "importing")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    NONCE_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    IMPORTING_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    nonce: int
+    lineage: int
+    settings: Settings
+    importing: bool
+    def __init__(self, name: _Optional[str] = ..., nonce: _Optional[int] = ..., lineage: _Optional[int] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., importing: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("id", "phase", "source_cluster_id", "source_id", "source_version", "target_id", "source_endpoints")
@@ -101,7 +159,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +172,8 @@ class Description(_message.Message):
     LEASE_COUNT_FIELD_NUMBER: _ClassVar[int]
     LEASED_KEYS_FIELD_NUMBER: _ClassVar[int]
     ALARMS_FIELD_NUMBER: _ClassVar[int]
+    WRITES_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
     compact_revision: int
@@ -126,7 +186,9 @@ class Description(_message.Message):
     lease_count: int
     leased_keys: int
     alarms: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.AlarmMember]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ...) -> None: ...
+    writes: int
+    reads: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ...) -> None: ...
 
 class Users(_message.Message):
     __slots__ = ("revision", "enabled", "users", "roles")
@@ -141,7 +203,7 @@ class Users(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., enabled: _Optional[bool] = ..., users: _Optional[_Iterable[_Union[_auth_pb2.User, _Mapping[str, object]]]] = ..., roles: _Optional[_Iterable[_Union[_auth_pb2.Role, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases")
+    __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases", "settings", "compact_revision")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         INVALID: _ClassVar[ChangeRequest.Action]
@@ -155,6 +217,10 @@ class ChangeRequest(_message.Message):
         THAW: _ClassVar[ChangeRequest.Action]
         RETIRE: _ClassVar[ChangeRequest.Action]
         FORCE: _ClassVar[ChangeRequest.Action]
+        UPDATE: _ClassVar[ChangeRequest.Action]
+        DELETE: _ClassVar[ChangeRequest.Action]
+        FINISH_IMPORT: _ClassVar[ChangeRequest.Action]
+        FINISH_SEED: _ClassVar[ChangeRequest.Action]
     INVALID: ChangeRequest.Action
     LINK: ChangeRequest.Action
     CLAIM: ChangeRequest.Action
@@ -166,6 +232,10 @@ class ChangeRequest(_message.Message):
     THAW: ChangeRequest.Action
     RETIRE: ChangeRequest.Action
     FORCE: ChangeRequest.Action
+    UPDATE: ChangeRequest.Action
+    DELETE: ChangeRequest.Action
+    FINISH_IMPORT: ChangeRequest.Action
+    FINISH_SEED: ChangeRequest.Action
     ACTION_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +248,8 @@ class ChangeRequest(_message.Message):
     LEASE_COUNT_FIELD_NUMBER: _ClassVar[int]
     BUMP_REVISION_FIELD_NUMBER: _ClassVar[int]
     KEEP_LEASES_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
     action: ChangeRequest.Action
     id: int
     version: int
@@ -190,7 +262,9 @@ class ChangeRequest(_message.Message):
     lease_count: int
     bump_revision: int
     keep_leases: bool
-    def __init__(self, action: _Optional[_Union[ChangeRequest.Action, str]] = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., new_id: _Optional[int] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., replicator: _Optional[str] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., revision: _Optional[int] = ..., lease_count: _Optional[int] = ..., bump_revision: _Optional[int] = ..., keep_leases: _Optional[bool] = ...) -> None: ...
+    settings: Settings
+    compact_revision: int
+    def __init__(self, action: _Optional[_Union[ChangeRequest.Action, str]] = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., new_id: _Optional[int] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., replicator: _Optional[str] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., revision: _Optional[int] = ..., lease_count: _Optional[int] = ..., bump_revision: _Optional[int] = ..., keep_leases: _Optional[bool] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ...) -> None: ...
 
 class ReplicateRequest(_message.Message):
     __slots__ = ("id", "version", "data", "offset", "total_bytes", "checksum")
@@ -209,15 +283,27 @@ class ReplicateRequest(_message.Message):
     def __init__(self, id: _Optional[int] = ..., version: _Optional[int] = ..., data: _Optional[bytes] = ..., offset: _Optional[int] = ..., total_bytes: _Optional[int] = ..., checksum: _Optional[int] = ...) -> None: ...
 
 class Changes(_message.Message):
-    __slots__ = ("compact_revision", "leases", "users", "progress", "events")
+    __slots__ = ("compact_revision", "leases", "users", "progress", "rows", "after_row", "events")
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
     LEASES_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_ROW_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     compact_revision: int
     leases: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.LeaseGrantRequest]
     users: Users
     progress: Progress
+    rows: _containers.RepeatedCompositeFieldContainer[Row]
+    after_row: bytes
     events: _containers.RepeatedCompositeFieldContainer[_mvcc_pb2.Event]
-    def __init__(self, compact_revision: _Optional[int] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., events: _Optional[_Iterable[_Union[_mvcc_pb2.Event, _Mapping[str, object]]]] = ...) -> None: ...
+    def __init__(self, compact_revision: _Optional[int] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., progress: _Optional[_Union[Progress, _Mapping[str, object]]] = ..., rows: _Optional[_Iterable[_Union[Row, _Mapping[str, object]]]] = ..., after_row: _Optional[bytes] = ..., events: _Optional[_Iterable[_Union[_mvcc_pb2.Event, _Mapping[str, object]]]] = ...) -> None: ...
+
+class Row(_message.Message):
+    __slots__ = ("key", "value")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...

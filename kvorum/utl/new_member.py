@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.machine import catalog
+from kvorum.node.apply.machine.named import stored_ids
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, bootstrap_bytes, write_identity
@@ -106,6 +107,12 @@ def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) 
             log.warn(
                 "the data has been part of a replication, so the cluster starts retired: make sure that no other "
                 "copy is active, then run `kvorumctl replica promote --force`"
+            )
+        if named := stored_ids(database):
+            log.warn(
+                "named keyspaces start retired: for each, make sure that no other copy is active, "
+                "then run `kvorumctl --keyspace=NAME replica promote --force`",
+                keyspaces=len(named),
             )
     finally:
         database.close()

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 from kvorum.errors import COMPACTED, ApiError
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges
-from kvorum.node.apply.mvcc.keyspace import interval
+from kvorum.node.apply.mvcc.keyspace import Event, interval
 from kvorum.node.links.events import (
     HistoryRequest,
     MarkerRequest,
@@ -86,6 +86,15 @@ class EventFeed:
             last = revision
         self._encoded = last
         self.pending_bytes += size
+
+    def on_executed(self, events: list[Event], load_previous: Callable[[list[Event]], None]) -> None:
+        """`on_revisions` for the store's events, whose previous values may be pointers."""
+        if self.takes_prev:
+            try:
+                load_previous(events)
+            except ReadFailed:
+                return  # health reports it; watch reads the gap from history, which fails the watches concerned
+        self.on_revisions(events, with_prev=True)
 
     def on_ask(self, data: bytes, at: int) -> None:
         """Queues the WATCH_ASK payload at offset `at`; `take` responds to it."""

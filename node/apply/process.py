@@ -6,16 +6,15 @@ and sends events. The store commit and background work run only when due.
 
 from __future__ import annotations
 
-import gc
-import sys
 from functools import partial
 from typing import Final
 
 from kvorum import errors
 from kvorum.node import membership
 from kvorum.node.apply.event_feed import EventFeed
-from kvorum.node.apply.host.host import Host, ProcessHost, Stopped
+from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.host.quota import is_disk_full, shortage
+from kvorum.node.apply.keyspaces.upkeep import KeyspaceUpkeep
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.alarms import Alarms
@@ -31,7 +30,7 @@ from kvorum.node.apply.maintenance.reclaimer import Reclaimer
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
 from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.apply.mvcc.errors import ReadFailed, damage_behind, describe, is_damage
+from kvorum.node.apply.mvcc.errors import is_damage
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
@@ -61,14 +60,12 @@ from kvorum.node.links.frames import (
     Process,
 )
 from kvorum.node.links.link import Streams
-from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
+from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.state import answer
 from kvorum.node.membership import Membership
-from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
-from kvorum.node.processes.start_gate import confirm_store
+from kvorum.node.processes.child import ChildContext
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.runtime import malloc
 from kvorum.telemetry.log import Logger
 
 TICK_S: Final = 0.5
@@ -119,7 +116,6 @@ class Apply:
         database = store.database
         self._health = StoreHealth(database, host, logger)
         self._scrubber = Scrubber(database)
-        self._reclaimer = Reclaimer(store, host, logger)
         store.hashes_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self._lessor.restore(
             database.table(lessor.LEASE_TABLE),
@@ -131,15 +127,16 @@ class Apply:
         self._outbox = Outbox(links.outlet, links.send)
         self._metrics = ApplyMetrics()
         self._times = ApplyTimer(SlowLog(logger.warn, config.warning_apply_duration_s), self._metrics, host.now)
-        self._compactor = Compactor(
-            store.compaction,
-            self._outbox,
-            self._metrics,
-            host.now,
-            logger,
+        new_compactor = partial(
+            Compactor,
+            outbox=self._outbox,
+            figures=self._metrics,
+            now=host.now,
+            logger=logger,
             batch_limit=config.compaction_batch_limit,
             sleep_interval_s=config.compaction_sleep_interval_s,
         )
+        self._compactor = new_compactor(store.compaction)
         tokens = SimpleTokens(config.auth_tokens.ttl_s)
         self._machine = StateMachine(
             member_id=child.member_id,
@@ -167,6 +164,7 @@ class Apply:
             request_timeout_s=request_timeout_s,
             times=self._times,
             tokens=tokens,
+            free_bytes=host.free_bytes,
             quota_bytes=config.quota_backend_bytes or 0,
             on_defragment=self._report_defragmenting,
         )
@@ -204,6 +202,12 @@ class Apply:
             timeout_s=request_timeout_s,
             prioritises_revokes=PRIORITY_REQUEST in config.feature_gates,
         )
+        self._named = self._machine.named
+        self._upkeep = KeyspaceUpkeep(
+            self._named, self._leadership, self._own, self._metrics, new_compactor, links, host.now, logger
+        )
+        self._feeds = self._upkeep.feeds
+        self._reclaimer = Reclaimer(store, host, logger, self._upkeep)
         self._more_tasks = False
         self._flusher = Flusher(database, logger, host.run_in_thread, config.snapshot_count)
         self._checkpoints = Checkpoints(
@@ -225,6 +229,7 @@ class Apply:
             free_bytes=host.free_bytes,
             took=self._metrics.snapshot_s.observe,
             on_damage=self._health.on_read_error,
+            size_of=lambda one: self._named.by_id[one].used_bytes if one in self._named.by_id else None,
         )
 
     def start(self) -> None:
@@ -244,7 +249,7 @@ class Apply:
         until = writes.due_at
         if writes.state is AWAITING_WAL_SYNC:
             return min(TICK_S, max(0.0, until - self._now()))
-        if self._more_reads or self._feed.asked:
+        if self._more_reads or self._feed.asked or (self._feeds.due and self._feeds.can_send):
             return 0
         if self._background_at < until:
             until = self._background_at
@@ -297,6 +302,8 @@ class Apply:
         self._outbox.flush()
         if not self._feed.sleeps:
             self._send_events()
+        if self._feeds.due:
+            self._feeds.send()
         if now >= writes.commit_at:
             writes.commit(now)
         if now >= self._background_at or now >= self._next_expiry_at or self._lessor.outdated or reads.long_reads:
@@ -309,7 +316,8 @@ class Apply:
         """Returns the current time. New leases start from it, so slow execution never shortens them."""
         now = self._now()
         self._reads.leases.retry()
-        if self._members_reported != self._membership.changes or not self._store.compaction.idle:
+        has_upkeep = (self._named.touched or self._named.changed) and self._upkeep.after_execution(now)
+        if has_upkeep or self._members_reported != self._membership.changes or not self._store.compaction.idle:
             self._writes.commit(now)
             self._background_at = 0.0
         return now
@@ -326,6 +334,7 @@ class Apply:
             self._writes.commit(now)  # hashes and snapshots see only what is committed
         self._more_tasks = self._reads.long_reads > 0 and self._reads.run(self._now() + LONG_READS_TURN_S)
         self._compactor.run()
+        self._upkeep.run()
         self._reclaimer.run()
         checkpoint = self._checkpoints.poll()
         if checkpoint is not None:
@@ -341,7 +350,7 @@ class Apply:
         self._background_at = now if self._more_tasks else self._background_due_at(now)
 
     def _background_due_at(self, now: float) -> float:
-        until = min(self._next_tick_at, self._reclaimer.due_at)
+        until = min(self._next_tick_at, self._reclaimer.due_at, self._upkeep.due_at)
         if self._reads.long_reads or self._checkpoints.busy or self._backups.busy:  # waiting for a thread or a front
             until = min(until, now + TASK_TIMEOUT_S)
         if (due_at := self._compactor.due_at) is not None:
@@ -357,6 +366,7 @@ class Apply:
             and self._store.compaction.idle
             and self._members_reported == self._membership.changes
             and not self._lessor.backlog
+            and not (self._named.touched or self._named.changed or self._feeds.due)
         )
 
     def _on_data(self, frame: Frame) -> None:
@@ -373,6 +383,8 @@ class Apply:
         self._background_at = 0.0
         if kind == Kind.WATCH_ASK:
             self._feed.on_ask(data, HEADER_BYTES)
+        elif kind == Kind.KEYSPACE_WATCH_ASK:
+            self._feeds.on_asks(data)
         elif kind == Kind.CHECKPOINT_ASK:
             self._checkpoints.ask(*CHECKPOINT_ASK.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.BACKUP_ASK:
@@ -394,6 +406,7 @@ class Apply:
         term, leader, catch_up_to, solo = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
         self._store.set_term(term)
         returned = self._leadership.on_leadership(term, leader, catch_up_to, solo, now)
+        self._upkeep.on_leadership(now)
         self._reads.fail(self._read_index.on_leadership(term, leader), errors.LEADER_CHANGED)
         self._reads.leases.retry()
         if returned:  # earlier reads arrived under the grant, so the store is current for them
@@ -403,6 +416,7 @@ class Apply:
         """Updates the leadership state after applying entries."""
         leadership, machine = self._leadership, self._machine
         leadership.on_applied(machine.applied_index, machine.applied_term, now)
+        self._upkeep.on_leadership(now)
         if not leadership.settled:
             return
         self._reads.leases.retry()
@@ -476,28 +490,18 @@ class Apply:
             raise error
         self._logger.error("cannot write to the database, trying again", error=str(error))
         if is_disk_full(error):
-            self._raise_no_space(str(error))
+            self._raise_no_space(str(error), is_disk=True)
 
     def _expire_leases(self, now: float) -> None:
         if self._serving:
-            expired = self._lessor.expired(now)
-            if expired:
-                self._metrics.expired_leases += len(expired)
-                self._own.revoke(expired)
-            checkpoints = self._lessor.checkpoints(now)
-            if checkpoints:
-                self._own.checkpoint(checkpoints)
+            self._metrics.expired_leases += self._own.expire(self._lessor, now)
+            self._upkeep.expire_leases(now)
 
     def _feed_events(self) -> None:
         events = self._store.take_events()
         if events:
             self._metrics.on_events(events)
-            if self._feed.takes_prev:
-                try:
-                    self._store.load_previous(events)
-                except ReadFailed:
-                    return  # health reports it; watch reads the gap from history, which fails the watches concerned
-            self._feed.on_revisions(events, with_prev=True)
+            self._feed.on_executed(events, self._store.load_previous)
 
     def _send_events(self) -> None:
         """Sends pending events to watch, with at most one history slice so that other work is not starved."""
@@ -519,6 +523,7 @@ class Apply:
             return
         is_active = self._machine.replica.rejection is None  # a replica only follows its source's compactions
         self._own.compact(self._store.revision, now, leads=self._leadership.is_primary and is_active)
+        self._upkeep.tick(now)
         self._reads.leases.retry()
         self._watch_space()
 
@@ -532,7 +537,7 @@ class Apply:
             _, in_use_bytes = self._store.sizes()
             reason = shortage(in_use_bytes, self._config.quota_backend_bytes, free_bytes, unflushed_bytes)
             if reason is not None:
-                self._raise_no_space(reason)
+                self._raise_no_space(reason, is_disk=shortage(0, None, free_bytes, unflushed_bytes) is not None)
         flushed = self._flusher.tick(self._now(), has_room=free_bytes >= unflushed_bytes)
         if flushed is not None:
             self._links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
@@ -542,10 +547,11 @@ class Apply:
         self._links.consume(frame.sender, frame.kind, frame.end - frame.start)
         self._own.on_replies(split_replies(frame.data), self._now())
 
-    def _raise_no_space(self, reason: str) -> None:
-        mine = self._child.member_id
-        if self._serving and not any(a.memberID == mine for a in self._alarms.active(AlarmType.NOSPACE)):
-            self._own.raise_no_space(reason, self._now())
+    def _raise_no_space(self, reason: str, *, is_disk: bool) -> None:
+        raised = [alarm.memberID for alarm in self._alarms.active(AlarmType.NOSPACE)]
+        for member_id in (self._child.member_id, *([alarms.ALL_KEYSPACES] if is_disk and self._named.by_id else [])):
+            if self._serving and member_id not in raised:
+                self._own.raise_no_space(reason, self._now(), member_id=member_id)
 
     def close(self) -> None:
         """Flushes, so that the next start has nothing to replay, and closes the database."""
@@ -554,44 +560,8 @@ class Apply:
             self._writes.close()
             self._reads.close()
             self._feed.close()
+            self._upkeep.close()
             self._checkpoints.close()
             self._backups.close()
             self._flusher.close()
             self._store.close()
-
-
-def main(child: ChildContext) -> None:
-    """Runs the apply process until the supervisor stops it."""
-    try:
-        _run(child)
-    except Exception as error:
-        damage = damage_behind(error)
-        if damage is not None:
-            child.lifeline.give_up(f"{child.config.db_path}: {describe(damage)}")
-        raise
-
-
-def _run(child: ChildContext) -> None:
-    malloc.keep_large_buffers()
-    sys.setswitchinterval(THREAD_SWITCH_S)
-    logger = Logger.open(child.config.log)
-    fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
-    links = Links(child.run_dir, Process.APPLY, [Process.RAFT, Process.WATCH, *fronts])
-    try:
-        config = child.config
-        host = ProcessHost(
-            config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child), child.run_dir
-        )
-        apply = Apply(child, links, logger, host)
-    except Stopped:
-        links.close()
-        return
-    gc.freeze()
-    gc.disable()
-    child.lifeline.ready()
-    apply.start()
-    reader = BlockingReader(links, child.lifeline)
-    while (arrivals := reader.wait(apply.patience_s())) is not None:
-        apply.turn(arrivals)
-    links.close()
-    apply.close()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvorum.node.apply.machine.state_machine import Handler
+from kvorum.node.apply.machine.keyspace_machine import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.links.request_text import message_text, range_count
 from kvorum.node.links.requests import Op

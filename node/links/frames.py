@@ -6,6 +6,7 @@ sender to one inbox across two transports (`inbox.py`). The kind defines the pay
 """
 
 import struct
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -42,6 +43,7 @@ class Kind(IntEnum):
     ANSWERS = 14  # apply -> raft: responses to forward once the speculative entry is synced
     ANSWERED = 15  # raft -> apply: the entry is synced and its responses were forwarded
     KEPT_ASK = 16  # apply -> raft: requests KEPT or ANSWERED for this entry
+    KEYSPACE_EVENTS = 17  # apply -> watch: EVENTS of named keyspaces, in SECTIONs; an empty one: no such keyspace
     # control
     CREDIT = 32  # receiver -> sender of a stream: (kind of the stream, bytes granted in total)
     APPLIED = 33  # apply -> raft: the store's position at startup
@@ -61,6 +63,7 @@ class Kind(IntEnum):
     CHECKPOINT = 47  # apply -> raft: the checkpoint's path
     BACKUP_ASK = 48  # front -> apply: a client wants a snapshot
     BACKUP = 49  # apply -> front: the backup file's path
+    KEYSPACE_WATCH_ASK = 50  # watch -> apply: WATCH_ASKs of named keyspaces, in SECTIONs
     DEFRAGMENTING = 60  # apply -> front: defragmentation started or finished (feature-gated)
 
 
@@ -105,7 +108,7 @@ CHECKPOINT_ASK: Final = struct.Struct("<Q")  # request number, unique within a g
 CHECKPOINT: Final = struct.Struct("<QQQI")
 """Request number, the checkpoint's Raft index and term, and the length of the path that follows, before a
 MembershipState. Index 0 means failure, and the error text follows instead."""
-BACKUP_ASK: Final = struct.Struct("<Q")  # request number, unique per front and generation
+BACKUP_ASK: Final = struct.Struct("<QQ")  # request number, unique per front and generation; keyspace ID or 0
 BACKUP: Final = struct.Struct("<Q?")
 """Request number and success. Followed by the path, which the front unlinks, or by the error text."""
 DEFRAGMENTING: Final = struct.Struct("<?")  # whether it is in progress
@@ -114,3 +117,12 @@ ANSWERS: Final = struct.Struct("<QQ?")
 """Raft index of the entry; the front, whose REPLIES follow; whether apply waits for ANSWERED."""
 FORWARD: Final = struct.Struct("<QQQ")  # FORWARDS and FORWARD_REPLIES: originating member, incarnation, front
 ENTRY_HEADER: Final = struct.Struct("<QQBxxxI")  # per entry: index, term, type, data length
+SECTION: Final = struct.Struct("<QI")  # a keyspace's ID, and the length of its payload
+
+
+def sections(data: bytes, at: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
+    """The keyspace ID and payload of each SECTION of a frame."""
+    while at < len(data):
+        keyspace_id, length = SECTION.unpack_from(data, at)
+        at += SECTION.size + length
+        yield keyspace_id, data[at - length : at]

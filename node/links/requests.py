@@ -48,6 +48,7 @@ class Op(IntEnum):
     CATALOG_CHANGE = 42  # body: a ChangeRequest
     REPLICATE = 43
     RETIRE_ALL = 44  # logged by --force-new-cluster
+    KEYSPACE_CREATE = 45
     # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65
@@ -74,6 +75,8 @@ class Op(IntEnum):
     DOWNGRADE_VALIDATE = 90
     DESCRIBE = 91
     LEADER_BARRIER = 92  # an empty linearizable read that only the leader serves
+    KEYSPACE_LIST = 93
+    ACCESS = 94  # reply: ACCESS, for a keyspace in any state
 
 
 class AuthMethod(IntEnum):
@@ -134,6 +137,12 @@ DEFERRED: Final = 0x7E
 AUTHENTICATED: Final = 1
 """RECORD flag: the record has a user. A release without authentication stops at such a record."""
 
+IN_KEYSPACE: Final = 4
+"""Flag of a RECORD or READ for a named keyspace: its user field starts with an ADDRESS."""
+
+ADDRESS: Final = struct.Struct("<QQ")
+"""A keyspace's ID and epoch. With ANY_EPOCH, the operator's requests are served in every state."""
+
 USER: Final = struct.Struct("<BQ")
 """A packed user: AuthMethod and auth revision, followed by the name."""
 
@@ -141,13 +150,21 @@ MAX_NAME_BYTES: Final = 4096
 """User name limit, because every request carries the name."""
 
 USERS_SEQUENCE: Final = 0
-"""The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS."""
+"""The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS. For a named keyspace,
+its ADDRESS follows."""
 
 ACCESS: Final = struct.Struct("<?B")
 """Whether authentication is enabled, and the state of the catalog entry."""
 
 ACTIVE: Final = 0
-REJECTIONS: Final = {1: errors.IS_REPLICA, 2: errors.IS_FROZEN, 3: errors.IS_RETIRED}
+DELETED: Final = 255
+REJECTIONS: Final = {
+    1: errors.IS_REPLICA,
+    2: errors.IS_FROZEN,
+    3: errors.IS_RETIRED,
+    4: errors.IS_IMPORTING,
+    DELETED: errors.NO_KEYSPACE,
+}
 """The error for clients in each other `CatalogEntry.State`."""
 
 FIRST_CHANGE_SEQUENCE: Final = 1 << 61
@@ -212,13 +229,17 @@ OWN: Final = pack_user("", 0, AuthMethod.MEMBER)
 """The packed user of the member's internal requests."""
 
 
-def pack_record(op: int, body: bytes, user: bytes = b"") -> bytes:
+def pack_record(op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> bytes:
     """Encodes one request of a batch; the body is the unmodified API message."""
-    return RECORD.pack(len(user) + len(body), op, AUTHENTICATED if user else 0, len(user)) + user + body
+    flags = (AUTHENTICATED if user else 0) | (IN_KEYSPACE if address else 0)
+    user = address + user
+    return RECORD.pack(len(user) + len(body), op, flags, len(user)) + user + body
 
 
-def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes = b"") -> bytes:
+def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b"") -> bytes:
     """Encodes a request that bypasses the Raft log."""
+    if address:
+        flags, user = flags | IN_KEYSPACE, address + user
     return READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
 
 

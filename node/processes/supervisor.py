@@ -33,7 +33,7 @@ from kvorum.runtime.spawn import STOP_SIGNALS
 from kvorum.telemetry.log import Logger
 
 ENTRIES: Final[Mapping[Role, str]] = {
-    Role.APPLY: "kvorum.node.apply.process:main",
+    Role.APPLY: "kvorum.node.apply.main:main",
     Role.RAFT: "kvorum.node.raft.process:main",
     Role.WATCH: "kvorum.node.watch.process:main",
     Role.FRONT: "kvorum.node.front.process:main",

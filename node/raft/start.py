@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from kvorum.node.capabilities import REPLICATION, required_by
+from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import OP_AT, OWN, Op, batches, pack_batch, pack_record, records_of
@@ -134,7 +134,7 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
                     membership.execute(ask.op, change)
         elif not has_catalog:
             ops = (record[OP_AT] for batch in batches(data) for record in records_of(data, batch))
-            has_catalog = not REPLICATION.ops.isdisjoint(ops)
+            has_catalog = not (REPLICATION.ops | KEYSPACES.ops).isdisjoint(ops)
     own = membership.get(member_id)
     if own is None:
         raise LogMismatch(f"member {member_id:x} was removed from its cluster: its data cannot bootstrap a new cluster")

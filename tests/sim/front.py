@@ -252,7 +252,7 @@ class SimulatedFront:
         """Gives `done` the file's path on the member's disk, or None."""
         self._asked_snapshots += 1
         self._snapshots[self._asked_snapshots] = done
-        self._links.send_control(Process.APPLY, Kind.BACKUP_ASK, BACKUP_ASK.pack(self._asked_snapshots))
+        self._links.send_control(Process.APPLY, Kind.BACKUP_ASK, BACKUP_ASK.pack(self._asked_snapshots, 0))
 
     def open_stream(self, name: str, end: StreamEnd) -> SimulatedStream:
         """A streaming call."""

@@ -138,14 +138,15 @@ class SimulatedHost:
 class SimulatedBackup:
     """`WriteTxn` of apply: a file for a client."""
 
-    def __init__(self, files: Directories, checkpoint: str, path: str) -> None:
+    def __init__(self, files: Directories, checkpoint: str, path: str, keyspace_id: str = "0") -> None:
+        self._keyspace_id = int(keyspace_id)
         self._files = files
         self._checkpoint = checkpoint
         self._path = path
 
     def result(self) -> bytes:
         file = BytesIO()
-        write_store(file, SimulatedDatabase(self._files.open(self._checkpoint)))
+        write_store(file, SimulatedDatabase(self._files.open(self._checkpoint)), self._keyspace_id)
         self._files.write(self._path, file.getvalue())
         return b""
 

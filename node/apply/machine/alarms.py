@@ -12,14 +12,18 @@ from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest, AlarmType
 TABLE: Final = b"w"
 """Rows: TABLE + 4 bytes of alarm type + 8 bytes of member id (big-endian) -> AlarmMember."""
 
+ALL_KEYSPACES: Final = 0
+"""The member ID of the NOSPACE alarm that stops named keyspaces, because a member's disk is full."""
+
 Change = tuple[bytes, bytes | None]
 """A row and its value; None deletes the row."""
 
 
 class Alarms:
-    """The set of active alarms."""
+    """The set of active alarms. Those of a named keyspace are given the default keyspace's as `cluster`."""
 
-    def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    def __init__(self, rows: Iterable[tuple[bytes, bytes]], cluster: Alarms | None = None) -> None:
+        self._cluster = {} if cluster is None else cluster._active
         self._active: dict[tuple[int, int], AlarmMember] = {}
         for _, value in rows:
             alarm = AlarmMember.FromString(value)
@@ -28,17 +32,24 @@ class Alarms:
     @property
     def any_active(self) -> bool:
         """Whether there is any alarm."""
-        return bool(self._active)
+        return bool(self._active or self._cluster)
 
     def active(self, type_: int = AlarmType.NONE) -> list[AlarmMember]:
         """All alarms, or those of one type, in a fixed order."""
         return [alarm for key, alarm in sorted(self._active.items()) if type_ in (AlarmType.NONE, key[0])]
 
+    def inherited(self) -> list[AlarmMember]:
+        """The default keyspace's alarms that apply here too. Its own quota does not."""
+        shared = sorted(self._cluster.items())
+        return [
+            alarm for key, alarm in shared if key[0] == AlarmType.CORRUPT or key == (AlarmType.NOSPACE, ALL_KEYSPACES)
+        ]
+
     def refusal(self, grows: bool) -> Status | None:
         """The error that rejects a write, if any. `grows`: the write may use more space. CORRUPT wins (MA17)."""
-        if not self._active:
+        if not self.any_active:
             return None
-        types = {type_ for type_, _ in self._active}
+        types = {type_ for type_, _ in self._active} | {alarm.alarm for alarm in self.inherited()}
         if AlarmType.CORRUPT in types:
             return errors.CORRUPT
         if grows and AlarmType.NOSPACE in types:

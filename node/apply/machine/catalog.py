@@ -3,6 +3,8 @@
     REPLICA -- PROMOTE --> ACTIVE -- FREEZE --> FROZEN -- RETIRE --> RETIRED
                            ACTIVE <-- THAW ---- FROZEN
 
+A named keyspace starts as ACTIVE, or as IMPORTING and then becomes ACTIVE or a REPLICA.
+
 Each transition is conditional on the entry's version and raises it, so a delayed duplicate has no effect.
 """
 
@@ -12,12 +14,13 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
-from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Settings
 
 ACTIVE: Final = CatalogEntry.ACTIVE
 REPLICA: Final = CatalogEntry.REPLICA
 FROZEN: Final = CatalogEntry.FROZEN
 RETIRED: Final = CatalogEntry.RETIRED
+IMPORTING: Final = CatalogEntry.IMPORTING
 
 ROW: Final = b"g"
 """The row of the CatalogEntry; absent while all its fields are zero."""
@@ -38,6 +41,10 @@ _FROM: Final = {
     ChangeRequest.THAW: (ACTIVE, FROZEN),
     ChangeRequest.RETIRE: (ACTIVE, REPLICA, FROZEN, RETIRED),
     ChangeRequest.FORCE: (REPLICA, FROZEN, RETIRED),
+    ChangeRequest.UPDATE: (ACTIVE, REPLICA, FROZEN, RETIRED, IMPORTING),
+    ChangeRequest.DELETE: (ACTIVE, REPLICA, RETIRED, IMPORTING),
+    ChangeRequest.FINISH_IMPORT: (IMPORTING,),
+    ChangeRequest.FINISH_SEED: (IMPORTING,),
 }
 
 
@@ -56,6 +63,7 @@ def check_version(entry: CatalogEntry, copy_id: int, version: int) -> None:
 def transition(before: CatalogEntry, request: ChangeRequest, revision: int, lease_count: int) -> CatalogEntry:
     """The entry after `request`, for a copy at `revision` that knows the TTL of so many leases. Raises ApiError."""
     require(request.action in _FROM, f"unknown action {request.action}")
+    require(before.name or request.action < ChangeRequest.UPDATE, "this action requires a named keyspace")
     check_version(before, request.id, request.version)
     action = ChangeRequest.Action.Name(request.action).lower()
     state = CatalogEntry.State.Name(before.state).lower()
@@ -105,7 +113,33 @@ def transition(before: CatalogEntry, request: ChangeRequest, revision: int, leas
             require(entry.state == RETIRED or not request.keep_leases, "only a retired keyspace can keep its leases")
             entry.ClearField("attempt")
             entry.state, entry.epoch = ACTIVE, request.epoch
+        case ChangeRequest.UPDATE:
+            check_settings(request.settings)
+            entry.settings.CopyFrom(request.settings)
+        case ChangeRequest.DELETE:
+            require(entry.state != REPLICA or entry.attempt.phase not in IN_PROGRESS, "a cutover is in progress")
+            entry.state = RETIRED
+        case ChangeRequest.FINISH_IMPORT | ChangeRequest.FINISH_SEED:
+            is_complete = (request.revision, request.lease_count) == (
+                max(revision, request.compact_revision),
+                lease_count,
+            )
+            require(is_complete, f"the import is incomplete, at revision {revision} with {lease_count} leases")
+            require(request.revision < MAX_NUMBER, "the revision is too large")
+            entry.imported_row = b""
+            if request.action == ChangeRequest.FINISH_IMPORT:
+                entry.state, entry.epoch = ACTIVE, 1
+            else:
+                require(not lease_count, "a replica gets its leases during the cutover")
+                entry.state = REPLICA
     return entry
+
+
+def check_settings(settings: Settings) -> None:
+    """Raises ApiError."""
+    retentions = (settings.retention_seconds, settings.retention_revisions)
+    require(min(settings.quota_bytes, *retentions) >= 0, "a quota or retention cannot be negative")
+    require(not all(retentions), "the retention is either a time or a number of revisions")
 
 
 def retired(before: CatalogEntry) -> CatalogEntry:

@@ -90,10 +90,12 @@ class Lessor:
 
     `now` is monotonic seconds, read after executing entries; any method may advance it. A TTL starts at the first `now`
     after the grant. Expiry uses *lease time*, a clock that stops while leadership is unconfirmed.
-    `checkpoints` enables lease checkpoints on the leader.
+    `checkpoints` enables lease checkpoints on the leader. A named keyspace's lessor takes its time and its confirmed
+    leadership from `clock`, so that it needs no call until `due_s`.
     """
 
-    def __init__(self, *, checkpoints: bool = False) -> None:
+    def __init__(self, *, checkpoints: bool = False, clock: "Lessor | None" = None) -> None:
+        self._clock = clock
         self._leases: dict[int, _Lease] = {}
         self._left_s_logged: dict[int, int] = {}  # the checkpoints, by lease
         self._rows: dict[bytes, bytes | None] = {}
@@ -104,6 +106,7 @@ class Lessor:
         """No lease expires, because the keyspace is not active."""
         # Leader-only state.
         self._resumed = False  # `_fresh` holds all leases
+        self.promotions = 0
         self._primary = False
         self._valid_until = -inf
         self._extend_s = 0.0
@@ -116,7 +119,7 @@ class Lessor:
         self._slot_heap: list[int] = []  # may include stale slots
         self._due: deque[_Lease] = deque()  # from past slots; some have since been renewed or revoked
         self._in_flight: dict[int, float] = {}  # lease ID -> when its revocation was last proposed
-        self._checkpoints = checkpoints
+        self._checkpoints: bool = checkpoints if clock is None else clock._checkpoints
         self._planned: OrderedDict[_Lease, float] = OrderedDict()  # when to checkpoint, the earliest first
         self.outdated: dict[int, float] = {}
         """Renewed leases with a checkpoint -> when clearing it was last proposed. Their renewals wait for that."""
@@ -224,6 +227,9 @@ class Lessor:
         self.paused = False
         for lease_id in list(self._left_s_logged):
             self._set_checkpoint(lease_id, 0)
+        self._restart_later()
+
+    def _restart_later(self) -> None:
         if self._primary and self._leases:
             self._fresh = list(self._leases.values())
             self._resumed = True
@@ -286,12 +292,13 @@ class Lessor:
         many would expire together (L24).
         """
         self.demote()
+        self.promotions += 1
         self._primary = True
         self._valid_until = valid_until
         self._extend_s = extend_s
         self._now = now
         self._lapsed_s = 0.0
-        self._restart(self._lease_time())
+        self._restart(self.lease_time())
 
     def renew_leadership(self, now: float, valid_until: float) -> None:
         """Extends leadership to `valid_until`, as confirmed by a quorum in the term of the promotion.
@@ -332,16 +339,36 @@ class Lessor:
         Such a gap means a long request or a paused machine, during which no keep-alive could be served.
         """
         gap = now - self._now
-        if gap <= 0:
+        if (clock := self._clock) is not None:
+            clock.turn(now)
+            self._follow(clock)
+        elif gap <= 0:
             return
-        if gap > GAP_S and self._primary:
-            before = self._lease_time()
+        elif gap > GAP_S and self._primary:
+            before = self.lease_time()
             self._now = now
-            self._lapsed_s += self._lease_time() - before
+            self._lapsed_s += self.lease_time() - before
         else:
             self._now = now
         if self._fresh:
             self._begin_fresh()
+
+    def _follow(self, clock: "Lessor") -> None:
+        if self.promotions != clock.promotions or self._primary != clock._primary:
+            self.demote()
+            self.promotions, self._primary, self._extend_s = clock.promotions, clock._primary, clock._extend_s
+            self._restart_later()
+        self._now, self._lapsed_s, self._valid_until = clock._now, clock._lapsed_s, clock._valid_until
+
+    @property
+    def due_s(self) -> float:
+        """The lease time before which `expired` and `checkpoints` return nothing, unless a request intervenes."""
+        if self.paused:
+            return inf
+        if self._fresh or self._due or self._in_flight or self.outdated:
+            return -inf
+        expiry_s = (self._slot_heap[0] + 1) / _SLOTS_PER_S if self._slot_heap else inf
+        return min(expiry_s, next(iter(self._planned.values()), inf))
 
     def keep_alive(self, lease_id: int, now: float) -> int:
         """Renews a lease. Returns its TTL in seconds (L7), 0 if it does not exist (L8), or WAIT.
@@ -400,7 +427,7 @@ class Lessor:
             return []
         in_flight = self._in_flight
         result = [lease_id for lease_id, asked_at in in_flight.items() if now - asked_at >= RETRY_S]
-        kept = self._lease_time()
+        kept = self.lease_time()
         self._collect(kept)
         due = self._due
         keys = sum(len(self.keys_of(lease_id)) for lease_id in in_flight)
@@ -429,7 +456,7 @@ class Lessor:
         result = [(lease_id, 0) for lease_id in due[:CHECKPOINTS]]
         for lease_id, _ in result:
             self.outdated[lease_id] = self._now
-        kept = self._lease_time()
+        kept = self.lease_time()
         planned = self._planned
         while planned and len(result) < CHECKPOINTS:
             lease, at = next(iter(planned.items()))
@@ -444,19 +471,20 @@ class Lessor:
     def _plan(self, lease: _Lease) -> None:
         """Schedules a checkpoint if the lease will outlive the checkpoint interval."""
         if self._checkpoints and lease not in self._planned and self._left_s(lease) > CHECKPOINT_S:
-            self._planned[lease] = self._lease_time() + CHECKPOINT_S
+            self._planned[lease] = self.lease_time() + CHECKPOINT_S
 
     # The expiry queue.
 
-    def _lease_time(self) -> float:
+    def lease_time(self) -> float:
+        """The clock of expiry."""
         return min(self._now, self._valid_until) - self._lapsed_s
 
     def _left_s(self, lease: _Lease) -> float:
-        return lease.due_s - self._lease_time() if lease.due_s != inf else lease.ttl_s
+        return lease.due_s - self.lease_time() if lease.due_s != inf else lease.ttl_s
 
     def _begin_fresh(self) -> None:
         """Starts the TTLs of newly granted leases; log entries carry no timestamps."""
-        kept = self._lease_time()
+        kept = self.lease_time()
         if self._resumed:
             self._resumed = False
             self._restart(kept)

@@ -7,15 +7,19 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.errors import ApiError, unmarshal_error
+from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.node.apply.machine import catalog, staging
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.catalog import require
 from kvorum.node.apply.machine.lessor import MAX_TTL_S, UNKNOWN_TTL, Lessor
+from kvorum.node.apply.mvcc.imports import add_row, parse_untrusted_row
 from kvorum.node.apply.mvcc.replay import plan_replay
+from kvorum.node.apply.mvcc.rows import MARK_BYTES
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.backup.page import Damaged
 from kvorum.node.links.requests import REJECTIONS, Op
+from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,
     ChangeRequest,
@@ -29,6 +33,7 @@ from kvorum.pb.operator_pb2 import (
 IN_ANY_STATE: Final = frozenset(
     {
         *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
+        *(Op.KEYSPACE_CREATE, Op.KEYSPACE_LIST, Op.ACCESS),
         *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN, Op.IS_ROOT, Op.IS_USER, Op.MAY_READ),
         *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MEMBER_LIST),
         *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE),
@@ -73,18 +78,22 @@ class Replica:
                     lessor.set_ttl(lease_id, UNKNOWN_TTL)
                 else:
                     lessor.revoke(lease_id)
-        elif request.action == ChangeRequest.PROMOTE:
+        elif request.action in (ChangeRequest.PROMOTE, ChangeRequest.FINISH_IMPORT):
             for lease_id in unknown:  # the source lacks them too, so their keys would never have expired
                 for key in list(lessor.keys_of(lease_id)):
                     store.keyspace.make_permanent(key)
         elif request.action == ChangeRequest.FORCE:
             self._fail_over(unknown if request.keep_leases else set(ttls), request.bump_revision)
+        if self.entry.state == catalog.IMPORTING != entry.state and request.action != ChangeRequest.DELETE:
+            store.keyspace.revision = request.revision
+            if request.compact_revision >= 0:  # the file's compaction may be unfinished
+                store.compact_to(request.compact_revision, may_hash=False)
         self._save(entry)
         return self._respond(Description())
 
     def retire(self, _body: bytes) -> bytes:
         """Retires the keyspace if it has been part of a replication."""
-        if self.entry.version:
+        if self.entry.version and self.entry.state != catalog.IMPORTING:
             self._save(catalog.retired(self.entry))
         return b""
 
@@ -92,7 +101,7 @@ class Replica:
         """ReplicateRequest to Description."""
         request = ReplicateRequest.FromString(body)
         catalog.check_version(self.entry, request.id, request.version)
-        require(self.entry.state == catalog.REPLICA, "the keyspace is not a replica")
+        require(self.entry.state in (catalog.REPLICA, catalog.IMPORTING), "the keyspace is not a replica")
         if not request.total_bytes:
             self._apply(request.data)
         elif (data := staging.assemble(self._store.database, request)) is not None:
@@ -100,20 +109,15 @@ class Replica:
             staging.discard(self._store.database)
         return self._respond(Description())
 
-    def describe(self, body: bytes, quota_bytes: int, max_request_bytes: int) -> bytes:
-        """DescribeRequest to Description."""
+    def describe(self, body: bytes, response: Description) -> bytes:
+        """Completes `response` for a DescribeRequest."""
         request = DescribeRequest.FromString(body)
         lessor, store = self._lessor, self._store
-        response = Description(
-            users=self._users.export() if request.users else None,
-            used_bytes=store.sizes()[1],
-            quota_bytes=quota_bytes,
-            max_request_bytes=max_request_bytes,
-            keys=len(store.keyspace.current.index),
-            lease_count=len(lessor),
-            leased_keys=lessor.attached,
-            alarms=self._alarms.active(),
-        )
+        response.keys = len(store.keyspace.current.index)
+        response.lease_count, response.leased_keys = len(lessor), lessor.attached
+        response.alarms.extend([*self._alarms.active(), *self._alarms.inherited()])
+        if request.users:
+            response.users.CopyFrom(self._users.export())
         if request.leases:
             for lease_id, ttl_s in sorted(lessor.ttls().items()):
                 response.leases.add(ID=lease_id, TTL=ttl_s)
@@ -126,29 +130,59 @@ class Replica:
             _check_users(changes.users)
         except (DecodeError, UnicodeDecodeError) as error:
             raise ApiError(unmarshal_error(error)) from None
+        is_import = self.entry.state == catalog.IMPORTING
+        rows = self._plan_import(changes) if is_import else []
+        require(is_import or not (self.entry.name and changes.rows), "the keyspace is not importing")
         revisions = plan_replay(store.keyspace, changes.events)
-        if revisions and self._alarms.any_active:
-            grows = any(value is not None for writes in revisions for _, value, _ in writes)
+        if (revisions or rows) and self._alarms.any_active:
+            grows = is_import or any(value is not None for writes in revisions for _, value, _ in writes)
             if (status := self._alarms.refusal(grows)) is not None:
                 raise ApiError(status)
         if changes.compact_revision > store.revision + len(revisions):
             raise ApiError(errors.FUTURE_REV)
         if changes.leases:
-            require(self.entry.attempt.phase in catalog.IN_PROGRESS, "leases are copied only during a cutover")
+            require(
+                is_import or self.entry.attempt.phase in catalog.IN_PROGRESS, "leases are copied only during a cutover"
+            )
             require(all(one.ID and 0 < one.TTL <= MAX_TTL_S for one in changes.leases), "a lease is invalid")
 
         store.replay(revisions)
+        for row in rows:
+            add_row(store.keyspace, *row)
         if changes.HasField("compact_revision") and changes.compact_revision > store.compacted_revision:
             store.compact_to(changes.compact_revision)
         for lease in changes.leases:
             self._lessor.set_ttl(lease.ID, lease.TTL)
         if changes.HasField("users"):
             store.database.pending.update(self._users.replace(changes.users))
-        if changes.HasField("progress"):
+        if rows or changes.HasField("progress"):
             entry = CatalogEntry()  # a new message: an updated one never frees its old fields
             entry.CopyFrom(self.entry)
-            entry.progress.CopyFrom(changes.progress)
+            if rows:
+                entry.imported_row = rows[-1][0]
+            if changes.HasField("progress"):
+                entry.progress.CopyFrom(changes.progress)
             self._save(entry)
+
+    def _plan_import(self, changes: Changes) -> list[tuple[bytes, bytes, int, KeyValue]]:
+        require(not changes.events and not changes.HasField("compact_revision"), "an import takes only rows")
+        last = self.entry.imported_row
+        if changes.rows and changes.after_row != last:
+            raise ApiError(errors.OUT_OF_SEQUENCE)
+        rows = []
+        size_bytes = self._store.keyspace.history_bytes
+        for message in changes.rows:
+            row, kv = message.key, message.value
+            require(row[:MARK_BYTES] > last, "the rows of the file are not in order")
+            try:
+                rows.append((row, kv, *parse_untrusted_row(row, kv)))
+            except Damaged as error:
+                raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: the file is damaged: {error}")) from None
+            last = row
+            size_bytes += len(kv)
+        if 0 < self.entry.settings.quota_bytes < size_bytes:
+            raise ApiError(errors.NO_SPACE)
+        return rows
 
     def _fail_over(self, lease_ids: set[int], bump: int) -> None:
         """Drops leases with their keys, so that no client holds a lock whose key was lost, and bumps the revision."""

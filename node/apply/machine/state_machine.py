@@ -11,93 +11,48 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Final, Protocol
 
-from google.protobuf.message import Message
-
-from kvorum.errors import ApiError, Status
+from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth.guard import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
+from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.replica import Replica
-from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, POINTERS_FORMAT, USERS_FORMAT, Cursor
+from kvorum.node.apply.machine.named import NamedKeyspaces
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.capabilities import VALUE_POINTERS, release_of
 from kvorum.node.check import has_put
-from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
-    ACCESS,
     AUTHENTICATED,
+    IN_KEYSPACE,
     MORE,
     OWN,
     RECORD,
     REPLY,
     USERS_SEQUENCE,
-    AuthMethod,
     Batch,
     Op,
     batches,
-    pack_user,
 )
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import decode_change
 from kvorum.node.raft.core.messages import EntryType
-from kvorum.pb.internal_pb2 import Login, MemberChange
+from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import (
-    AlarmRequest,
-    AlarmResponse,
-    AuthDisableRequest,
-    AuthEnableRequest,
-    AuthenticateResponse,
-    AuthRoleAddRequest,
-    AuthRoleDeleteRequest,
-    AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest,
-    AuthUserAddRequest,
-    AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest,
-    AuthUserGrantRoleRequest,
-    AuthUserRevokeRoleRequest,
     CompactionRequest,
     DowngradeRequest,
-    LeaseCheckpointRequest,
-    LeaseGrantRequest,
-    LeaseGrantResponse,
-    LeaseRevokeRequest,
     MemberAddResponse,
     MemberListResponse,
-    PutRequest,
     TxnRequest,
 )
 
-NOSPACE_REFUSES: Final = frozenset({Op.PUT, Op.LEASE_GRANT})
-"""Operations that NOSPACE rejects, besides transactions with a put (MA13)."""
-
-CORRUPT_REFUSES: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT, Op.LEASE_GRANT, Op.LEASE_REVOKE})
-"""Operations that CORRUPT rejects: all that modify keys or leases (MA16)."""
-
-PUT: Final = int(Op.PUT)
 COMPACT: Final = int(Op.COMPACT)
 NORMAL: Final = int(EntryType.NORMAL)
 APPLY: Final = int(Process.APPLY)
 """Plain ints, because they are compared for every request or batch."""
-
-USER_CHANGES: Final[dict[int, type[Message]]] = {
-    Op.AUTH_ENABLE: AuthEnableRequest,
-    Op.AUTH_DISABLE: AuthDisableRequest,
-    Op.USER_ADD: AuthUserAddRequest,
-    Op.USER_DELETE: AuthUserDeleteRequest,
-    Op.USER_CHANGE_PASSWORD: AuthUserChangePasswordRequest,
-    Op.USER_GRANT_ROLE: AuthUserGrantRoleRequest,
-    Op.USER_REVOKE_ROLE: AuthUserRevokeRoleRequest,
-    Op.ROLE_ADD: AuthRoleAddRequest,
-    Op.ROLE_DELETE: AuthRoleDeleteRequest,
-    Op.ROLE_GRANT_PERMISSION: AuthRoleGrantPermissionRequest,
-    Op.ROLE_REVOKE_PERMISSION: AuthRoleRevokePermissionRequest,
-}
-"""Operations that modify users and roles; their responses contain only a header."""
 
 CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.CATALOG_CHANGE, Op.RETIRE_ALL})
 """Operations that change which checks later requests need."""
@@ -108,16 +63,6 @@ REQUEST_BYTES: Final = 100
 
 Replies = dict[int, list[bytes]]
 """Packed replies by originating process."""
-
-
-Handler = Callable[[bytes], bytes]
-"""Takes a record's body, returns the reply; raises ApiError."""
-
-Handlers = dict[int, Handler]
-"""By op."""
-
-CheckedHandler = Callable[[bytes, int, bytes, Handler], bytes]
-"""Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
 class BrokenInvariant(Exception):
@@ -131,8 +76,8 @@ class CompactionWaiters(Protocol):
         """Sends `reply` to request `sequence` of `origin` when the current compaction finishes."""
 
 
-class StateMachine:
-    """The replicated state (store, leases, members, alarms), modified only by `step`.
+class StateMachine(KeyspaceMachine):
+    """The replicated state (the default keyspace, members and named keyspaces), modified only by `step`.
 
     `load` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two steps,
     even within an entry.
@@ -155,19 +100,14 @@ class StateMachine:
         guard: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
-        """`logged_in` receives each new token and its packed user. `apart` can wrap all handlers except put's to time
-        them. `fronts` are notified when `access` changes. `guard` (permissions) and `may_grow`
-        (NOSPACE) can be replaced to replay etcd's WAL."""
-        self.store = store
-        self.lessor = lessor
+        """`logged_in` receives each new token's key and its packed user. `apart` can wrap all handlers except put's to
+        time them. `fronts` are notified when `access` changes. `guard` (permissions) and `may_grow` (NOSPACE) can be
+        replaced to replay etcd's WAL."""
+        super().__init__(self, store, lessor, alarms, users)
         self.membership = membership
         membership.store_format = store.database.format
-        self.alarms = alarms
-        self.users = users
-        self.replica = Replica(store, lessor, users, alarms)
-        self._access = self.access
-        self._rights = users.rights
-        self.guard = guard or Authorizer(users, lessor)
+        if guard is not None:
+            self.guard = guard
         self._may_grow = may_grow
         self.applied_index = store.cursor.index
         self.applied_term = store.cursor.term
@@ -186,26 +126,19 @@ class StateMachine:
         self._frame: Iterator[None] | None = None
         self._mine = (member_id, incarnation)
         self._physical = physical
-        self._logged_in = logged_in
+        self.logged_in = logged_in
+        self.apart = apart
         self._fronts = tuple(fronts)
-        handlers: Handlers = {
-            Op.DELETE_RANGE: store.delete_range,
-            Op.TXN: self._txn,
-            Op.COMPACT: store.compact,
-            Op.LEASE_GRANT: self._lease_grant,
-            Op.LEASE_REVOKE: self._lease_revoke,
-            Op.ALARM: self._alarm,
-            Op.PUBLISH: self._publish,
-            Op.CLUSTER_VERSION: self._cluster_version,
-            Op.AUTHENTICATE: self._authenticate,
-            **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
-            Op.DOWNGRADE: self._downgrade,
-            Op.LEASE_CHECKPOINT: self._lease_checkpoint,
-            Op.CATALOG_CHANGE: partial(self._replication, self.replica.change),
-            Op.REPLICATE: partial(self._replication, self.replica.replicate),
-            Op.RETIRE_ALL: partial(self._replication, self.replica.retire),
-        }
-        self._handlers = {Op.PUT: store.put, **{op: apart(op, handler) for op, handler in handlers.items()}}
+        self.named = NamedKeyspaces(self, self)
+        self._handlers = self._make_handlers(
+            {
+                Op.PUBLISH: self._publish,
+                Op.CLUSTER_VERSION: self._cluster_version,
+                Op.DOWNGRADE: self._downgrade,
+                Op.RETIRE_ALL: self._retire_all,
+                Op.KEYSPACE_CREATE: self.named.create,
+            }
+        )
         self._change_handlers: Handlers = {
             op: apart(op, partial(self._change_members, op))
             for op in (Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE)
@@ -215,11 +148,6 @@ class StateMachine:
     def cursor(self) -> Cursor:
         """The position in the log, to be committed together with the changes."""
         return Cursor(self.applied_index, self._requests_done, self.applied_term)
-
-    @property
-    def access(self) -> tuple[bool, int]:
-        """The fields of ACCESS."""
-        return self.users.enabled, self.replica.entry.state
 
     @property
     def busy(self) -> bool:
@@ -302,10 +230,14 @@ class StateMachine:
             body = data[at + user_bytes : at + length]
             at += length
             try:
-                if flags:
-                    assert flags <= AUTHENTICATED, f"a record has flags {flags}, which this release does not know"
-                handler = handlers[op]
-                reply = handler(body) if execute is None else execute(is_own or asked_by, op, body, handler)
+                if flags <= AUTHENTICATED:
+                    handler = handlers[op]
+                    reply = handler(body) if execute is None else execute(is_own or asked_by, op, body, handler)
+                else:
+                    assert flags & ~AUTHENTICATED == IN_KEYSPACE, (
+                        f"a record has flags {flags}, which this release does not know"
+                    )
+                    reply = self.named.execute(asked_by, op, body)
             except ApiError as error:
                 self.failed[op] = self.failed.get(op, 0) + 1
                 code, text = error.status
@@ -316,7 +248,10 @@ class StateMachine:
                 raise BrokenInvariant(f"{place}: {error!r}") from error
             else:
                 if op == COMPACT and mine and CompactionRequest.FromString(body).physical:
-                    self._physical.wait(batch.origin, sequence, reply)
+                    if flags & IN_KEYSPACE:
+                        self.named.find(asked_by, op).compaction_waiters.append((batch.origin, sequence, reply))
+                    else:
+                        self._physical.wait(batch.origin, sequence, reply)
                 elif mine:
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
                 if op in CHANGES_CHECKS:
@@ -326,109 +261,28 @@ class StateMachine:
         self._requests_done = sequence - begun
         return spent
 
-    def _add_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        self.store.database.pending.update(rows)
+    def commit(self) -> None:
+        """Writes all keyspaces and the cursor atomically. Raises the database's error; nothing is lost then."""
+        self.named.before_commit()
+        self.store.commit(self.cursor)
+        self.named.after_commit()
 
-    def check_read(self, op: int, asks: bytes, body: bytes) -> None:
-        """Authorizes a read-only request for the caller `asks` (`pack_user`). Raises ApiError."""
-        self.replica.check(op)
-        if self.users.enabled:
-            self.guard.check(op, asks, body)
-
-    def _checked(self) -> CheckedHandler | None:
-        """The wrapper that checks each request before execution, or None if no check is needed."""
-        if self.alarms.any_active or self.replica.rejection:
-            return self._execute_restricted
-        return self._execute_authorized if self.users.enabled else None
-
-    def _execute_restricted(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
-        """Alarms are checked before permissions (P1)."""
-        self.replica.check(op)
-        if op in CORRUPT_REFUSES:
-            self._refuse_under_alarm(op, body)
-        return self._execute_authorized(asks, op, body, handler) if self.users.enabled else handler(body)
-
-    def _execute_authorized(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
-        """Executes the request if the caller has permission."""
-        if op != PUT:
-            self.guard.check(op, asks, body)
-            return handler(body)
-        request = PutRequest.FromString(body)  # the hot path: parse only once
-        rights = self._rights(asks)
-        key = request.key
-        lease = request.lease
-        if lease or not rights.for_put(key) & 1 or request.prev_kv:
-            self.guard.check_put(rights, request)
-        return self.store.put(body, (request, key, lease))
-
-    def _refuse_under_alarm(self, op: int, body: bytes) -> None:
-        grows = op in NOSPACE_REFUSES or (op == Op.TXN and self._may_grow(TxnRequest.FromString(body)))
-        status: Status | None = self.alarms.refusal(grows)
-        if status is not None:
-            raise ApiError(status)
-
-    def _txn(self, body: bytes) -> bytes:
-        self.txns += 1
-        fields = guarded_put(body)
-        return (fields is not None and self.store.guarded_put(fields)) or self.store.txn(body)
-
-    def _lease_grant(self, body: bytes) -> bytes:
-        request = LeaseGrantRequest.FromString(body)
-        self.lessor.grant(request.ID, request.TTL)
-        self.granted += 1
-        self.granted_ttl_s.observe(request.TTL)
-        return self.store.header() + LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString()
-
-    def _lease_revoke(self, body: bytes) -> bytes:
-        self.store.delete_keys(self.lessor.revoke(LeaseRevokeRequest.FromString(body).ID))
-        self.revoked += 1
-        return self.store.header()
-
-    def _lease_checkpoint(self, body: bytes) -> bytes:
-        for found in LeaseCheckpointRequest.FromString(body).checkpoints:
-            self.lessor.checkpoint(found.ID, found.remaining_TTL)
-        return self.store.header()
-
-    def _alarm(self, body: bytes) -> bytes:
-        alarms, rows = self.alarms.execute(AlarmRequest.FromString(body))
-        self._add_rows(rows)
-        return self.store.header() + AlarmResponse(alarms=alarms).SerializeToString()
-
-    def _change_users(self, request: type[Message], body: bytes) -> bytes:
-        self._add_rows(self.users.execute(request.FromString(body)))
-        self.store.database.need_format(USERS_FORMAT)
-        self.membership.note_store_format(self.store.database.format)
-        self._report_access()
-        return self.store.header()
-
-    def _replication(self, handler: Handler, body: bytes) -> bytes:
-        reply = handler(body)
+    def need_format(self, number: int) -> None:
+        """See Cluster."""
         database = self.store.database
-        if self.replica.entry.version and database.format < CATALOG_FORMAT:
-            if database.format < POINTERS_FORMAT:
-                self.store.migration.begin(has_keys=self.store.revision > 1)
-            database.need_format(CATALOG_FORMAT)
-            self.membership.note_store_format(database.format)
-        self._report_access()
-        return reply
+        if database.format < POINTERS_FORMAT <= number:
+            self.store.migration.begin(has_keys=self.store.revision > 1)
+        database.need_format(number)
+        self.membership.note_store_format(database.format)
 
-    def _report_access(self) -> None:
-        """Notifies the fronts of a change, ahead of the current request's reply and all later ones."""
-        if self._access != self.access:
-            self._access = self.access
-            notice = REPLY.pack(USERS_SEQUENCE, ACCESS.size, MORE) + ACCESS.pack(*self._access)
-            for front in self._fronts:
-                self.replies.setdefault(front, []).append(notice)
+    def notify_fronts(self, notice: bytes) -> None:
+        """See Cluster."""
+        for front in self._fronts:
+            self.replies.setdefault(front, []).append(REPLY.pack(USERS_SEQUENCE, len(notice), MORE) + notice)
 
-    def _authenticate(self, body: bytes) -> bytes:
-        """Issues a token after a verified login; its suffix is the entry's index (A10)."""
-        login = Login.FromString(body)
-        self.users.check_login(login.name, login.hash)
-        # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
-        mark = ".standby" if self.replica.rejection else ""
-        token = f"{login.prefix}{mark}.{self.applied_index + 1}"
-        self._logged_in(token, pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
-        return self.store.header() + AuthenticateResponse(token=token).SerializeToString()
+    def _retire_all(self, body: bytes) -> bytes:
+        self.named.retire_all()
+        return self._replication(self.replica.retire, body)
 
     def _publish(self, body: bytes) -> bytes:
         self._add_rows(self.membership.publish(body))
@@ -437,12 +291,11 @@ class StateMachine:
 
     def _raise_format(self) -> None:
         """Members send each other their files, so the format rises only when every member has published support."""
-        store, membership = self.store, self.membership
+        membership = self.membership
         releases = [release_of(membership.version_of(member.ID)) for member in membership.members()]
         supported = releases and all(release and VALUE_POINTERS.name in release.capabilities for release in releases)
-        if supported and store.database.format < POINTERS_FORMAT:
-            store.migration.begin(has_keys=store.revision > 1)
-            membership.note_store_format(store.database.format)
+        if supported:
+            self.need_format(POINTERS_FORMAT)
 
     def _cluster_version(self, body: bytes) -> bytes:
         self._add_rows(self.membership.set_cluster_version(body))

@@ -104,6 +104,11 @@ class Compactor:
                 _, front, sequence, reply = self._waiting.popleft()
                 self._outbox.reply(front, sequence, reply)
 
+    def abandon(self) -> None:
+        """The keyspace is deleted, which completes its compactions."""
+        for _, front, sequence, reply in self._waiting:
+            self._outbox.reply(front, sequence, reply)
+
     def _fail_waiting(self, error: ReadFailed) -> None:
         while self._waiting:
             _, front, sequence, _ = self._waiting.popleft()

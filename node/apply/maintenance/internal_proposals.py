@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.maintenance.auto_compaction import AutoCompactor
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
-from kvorum.node.links.requests import REPLY, URGENT, Op, pack_batch, pack_record
+from kvorum.node.links.requests import OWN, REPLY, URGENT, Op, pack_batch, pack_record
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmType,
@@ -49,26 +50,45 @@ class InternalProposals:
         self._timeout_s = timeout_s
         self._revoke_flags = URGENT if prioritises_revokes else 0
         self._next_sequence = FIRST_SEQUENCE
-        self._alarm: tuple[int, float] | None = None  # (sequence, deadline)
+        self._alarms: dict[tuple[bytes, int], tuple[int, float]] = {}  # (address, member) -> (sequence, deadline)
         self._compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
 
-    def revoke(self, lease_ids: Iterable[int]) -> None:
+    def expire(self, lessor: Lessor, now: float, address: bytes = b"") -> int:
+        """Proposes a keyspace's revocations and checkpoints that are due. Returns the number of revocations."""
+        if expired := lessor.expired(now):
+            self.revoke(expired, address)
+        if checkpoints := lessor.checkpoints(now):
+            self.checkpoint(checkpoints, address)
+        return len(expired)
+
+    def revoke(self, lease_ids: Iterable[int], address: bytes = b"") -> None:
         """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
         bodies = [LeaseRevokeRequest(ID=lease_id).SerializeToString() for lease_id in lease_ids]
-        self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags)
+        self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags, address=address)
 
-    def checkpoint(self, leases: Iterable[tuple[int, int]]) -> None:
+    def checkpoint(self, leases: Iterable[tuple[int, int]], address: bytes = b"") -> None:
         """Proposes lease checkpoints. The lessor retries if necessary."""
         found = [LeaseCheckpoint(ID=lease_id, remaining_TTL=left_s) for lease_id, left_s in leases]
-        self._propose(Op.LEASE_CHECKPOINT, LeaseCheckpointRequest(checkpoints=found).SerializeToString())
+        self._propose(
+            Op.LEASE_CHECKPOINT, LeaseCheckpointRequest(checkpoints=found).SerializeToString(), address=address
+        )
 
-    def raise_no_space(self, reason: str, now: float) -> None:
-        """Proposes the NOSPACE alarm, unless such a proposal is already in flight."""
-        if self._alarm is not None and now < self._alarm[1]:
+    def raise_no_space(self, reason: str, now: float, *, address: bytes = b"", member_id: int | None = None) -> None:
+        """Proposes the NOSPACE alarm, by default for this member, unless such a proposal is already in flight."""
+        key = (address, self._member_id if member_id is None else member_id)
+        self._alarms = {key: sent for key, sent in self._alarms.items() if now < sent[1]}
+        if key in self._alarms:
             return
         self._logger.warn("raising the NOSPACE alarm", reason=reason)
-        request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._member_id, alarm=AlarmType.NOSPACE)
-        self._alarm = (self._propose(Op.ALARM, request.SerializeToString()), now + self._timeout_s)
+        request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=key[1], alarm=AlarmType.NOSPACE)
+        self._alarms[key] = (
+            self._propose(Op.ALARM, request.SerializeToString(), address=address),
+            now + self._timeout_s,
+        )
+
+    def compact_keyspace(self, address: bytes, revision: int) -> None:
+        """Proposes a named keyspace's auto-compaction."""
+        self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
 
     def compact(self, revision: int, now: float, *, leads: bool) -> None:
         """Ticks auto-compaction, at any frequency. Every member keeps the schedule; the leader proposes (C12)."""
@@ -85,8 +105,8 @@ class InternalProposals:
         """Handles responses from apply itself, or rejections from raft when the WAL's disk is full."""
         for reply in packed:
             sequence, _, code = REPLY.unpack_from(reply)
-            if self._alarm is not None and sequence == self._alarm[0]:
-                self._alarm = None
+            if self._alarms:
+                self._alarms = {key: sent for key, sent in self._alarms.items() if sent[0] != sequence}
             asked = self._compactions.pop(sequence, None)
             if asked is None or self._auto_compaction is None:
                 continue
@@ -98,10 +118,10 @@ class InternalProposals:
                 text = reply[REPLY.size :].decode()
                 self._logger.warn("failed auto compaction", revision=revision, error=text)
 
-    def _propose(self, op: Op, *bodies: bytes, flags: int = 0) -> int:
+    def _propose(self, op: Op, *bodies: bytes, flags: int = 0, address: bytes = b"") -> int:
         sequence = self._next_sequence
         self._next_sequence += len(bodies)
-        records = [pack_record(op, body) for body in bodies]
+        records = [pack_record(op, body, OWN if address else b"", address) for body in bodies]
         batch = pack_batch(Process.APPLY, self._member_id, self._incarnation, sequence, records, flags)
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
         return sequence

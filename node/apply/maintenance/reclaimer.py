@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.mvcc.database import BlobUsage
@@ -36,10 +36,21 @@ def needs_rewrite(blobs: BlobUsage, table_bytes: int) -> bool:
     )
 
 
+class OtherKeyspaces(Protocol):
+    """The named keyspaces, which share the files."""
+
+    reclaims: int
+    """Rises when they have deleted rows."""
+
+    def used_bytes(self) -> int:
+        """Their total size."""
+
+
 class Reclaimer:
     """The background space reclaimer. `run` migrates rows in slices; `tick` manages the thread that rewrites files."""
 
-    def __init__(self, store: Store, host: Host, logger: Logger) -> None:
+    def __init__(self, store: Store, host: Host, logger: Logger, others: OtherKeyspaces | None = None) -> None:
+        self._others = others
         self._database = store.database
         self._store = store
         self._seen_compaction = -1
@@ -87,10 +98,12 @@ class Reclaimer:
 
     def _has_garbage(self) -> bool:
         blobs, compaction = self._database.blob_usage, self._store.compaction
-        if compaction.finished_revision != self._seen_compaction:
+        finished = compaction.finished_revision + (self._others.reclaims if self._others else 0)
+        if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
-            self._seen_compaction = compaction.finished_revision
-            blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - self._store.sizes()[1]))
+            self._seen_compaction = finished
+            used_bytes = self._store.sizes()[1] + (self._others.used_bytes() if self._others else 0)
+            blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
         return needs_rewrite(blobs, self._database.table_bytes)
 
     def _rewrite(self) -> None:

@@ -19,6 +19,8 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 # Overhead per entry besides the KeyValue: the tuple and its ints, the key, two bytes headers, a dict slot.
 _ENTRY_BYTES: Final = 400
 
+_LOAN_BYTES: Final = 4 << 10
+
 _VALUES_BYTES: Final = 4 << 20
 """Large values have a cache of their own, so that they do not evict the entries."""
 
@@ -34,6 +36,32 @@ def entry_of(stored: bytes) -> Entry:
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
 
+class CachePool:
+    """One size limit for the caches of many keyspaces. They borrow as they grow, and all rotate together."""
+
+    def __init__(self, cache_bytes: int) -> None:
+        self._half_bytes = cache_bytes // 2
+        self._lent_bytes = 0
+        self._young: set[CurrentKeys] = set()
+        self._old: set[CurrentKeys] = set()
+
+    def lend(self, cache: "CurrentKeys", size_bytes: int) -> bool:
+        """Returns False if the pool was exhausted, and has rotated the caches instead."""
+        self._young.add(cache)
+        self._lent_bytes += size_bytes
+        if self._lent_bytes <= self._half_bytes:
+            return True
+        for one in self._young | self._old:
+            one.rotate()
+        self._old, self._young, self._lent_bytes = self._young, set(), 0
+        return False
+
+    def forget(self, cache: "CurrentKeys") -> None:
+        """Releases a deleted keyspace's cache."""
+        self._young.discard(cache)
+        self._old.discard(cache)
+
+
 class CurrentKeys:
     """The index and cache over the `current` table, including the uncommitted batch.
 
@@ -41,9 +69,19 @@ class CurrentKeys:
     old one are promoted. A hit costs one dict lookup, with no LRU bookkeeping.
     """
 
-    __slots__ = ("_database", "_half_bytes", "_old", "_values", "_values_bytes", "_young", "_young_bytes", "index")
+    __slots__ = (
+        "_database",
+        "_half_bytes",
+        "_old",
+        "_pool",
+        "_values",
+        "_values_bytes",
+        "_young",
+        "_young_bytes",
+        "index",
+    )
 
-    def __init__(self, database: Database, keys: Iterable[bytes], cache_bytes: int) -> None:
+    def __init__(self, database: Database, keys: Iterable[bytes], cache_bytes: int | CachePool) -> None:
         self._database = database
         self.index = SortedList(keys)
         self._young: dict[bytes, Entry] = {}
@@ -51,7 +89,8 @@ class CurrentKeys:
         self._young_bytes = 0
         self._values: dict[bytes, bytes] = {}
         self._values_bytes = 0
-        self._half_bytes = cache_bytes // 2
+        self._pool = None if isinstance(cache_bytes, int) else cache_bytes
+        self._half_bytes = cache_bytes // 2 if isinstance(cache_bytes, int) else 0
 
     def get(self, key: bytes) -> Entry | None:
         """The live key, or None."""
@@ -71,6 +110,8 @@ class CurrentKeys:
                 self._values.clear()
                 self._values_bytes = len(kv)
             self._values[stored] = kv
+            if self._pool is not None:
+                self._pool.lend(self, len(kv))
         return kv
 
     def load_all(self, stored: Iterator[bytes]) -> Iterator[bytes]:
@@ -112,7 +153,7 @@ class CurrentKeys:
             self._young[key] = entry
             self._young_bytes += len(entry[0]) - len(previous[0])
             if self._young_bytes > self._half_bytes:
-                self._rotate()
+                self._on_full()
 
     def delete(self, key: bytes) -> None:
         """Deletes a live key."""
@@ -126,9 +167,19 @@ class CurrentKeys:
         self._young[key] = entry
         self._young_bytes += len(entry[0]) + _ENTRY_BYTES
         if self._young_bytes > self._half_bytes:
-            self._rotate()
+            self._on_full()
 
-    def _rotate(self) -> None:
+    def _on_full(self) -> None:
+        if self._pool is None:
+            self.rotate()
+        elif self._pool.lend(self, self._young_bytes + _LOAN_BYTES - self._half_bytes):
+            self._half_bytes = self._young_bytes + _LOAN_BYTES
+
+    def rotate(self) -> None:
+        """Drops the old generation."""
+        if self._pool is not None:
+            self._values.clear()
+            self._half_bytes = self._values_bytes = 0
         self._old = self._young
         self._young = {}
         self._young_bytes = 0

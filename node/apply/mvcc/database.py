@@ -41,9 +41,10 @@ ROWS_END: Final = b"\xff"
 USERS_FORMAT: Final = 2
 POINTERS_FORMAT: Final = 3
 CATALOG_FORMAT: Final = 4
-FORMAT: Final = CATALOG_FORMAT
+KEYSPACES_FORMAT: Final = 5
+FORMAT: Final = KEYSPACES_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
-once, in blob files; 4: adds the catalog entry of a replicated keyspace.
+once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.
@@ -320,12 +321,16 @@ class Database:
 
     def commit(self, position: Position) -> None:
         """Write everything pending and the position, atomically. Raises the database's error; nothing is lost then."""
-        cursor = position.cursor
-        row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
-        self.pending[CURSOR] = row + bytes((self.format,)) if self.format > 1 else row
+        self.stage(position)
         self._write(self.pending.items())
         self.pending = {}
         self.position = position
+
+    def stage(self, position: Position) -> None:
+        """Adds the cursor row to the pending batch."""
+        cursor = position.cursor
+        row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
+        self.pending[CURSOR] = row + bytes((self.format,)) if self.format > 1 else row
 
     def write_unbatched(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes rows immediately, bypassing the pending batch. Used for compaction slices."""

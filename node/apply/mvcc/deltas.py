@@ -93,20 +93,20 @@ class Delta:
 
 
 class Deltas:
-    """A cache of the deltas of recent reads."""
+    """A cache of the deltas of recent reads. It shares its limits and expiry with `shared`."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, shared: "Deltas | None" = None) -> None:
         self._database = database
-        self._retained: dict[tuple[int, bytes | None], Delta] = {}
+        self._retained: dict[tuple[Database, int, bytes | None], Delta] = shared._retained if shared else {}
 
     def get(self, start: bytes, end: bytes | None, at: int) -> Delta:
         """A delta that covers the range: a retained one if possible."""
         retained = self._retained
-        delta = retained.pop((at, end), None)
+        delta = retained.pop((self._database, at, end), None)
         if delta is None or start < delta.start:
             delta = Delta(self._database, start, end, at)
         delta.idle_since = None
-        retained[at, end] = delta
+        retained[self._database, at, end] = delta
         while len(retained) > MAX_DELTAS or sum(one.size_bytes for one in retained.values()) > MAX_BYTES:
             del retained[next(iter(retained))]
         return delta

@@ -7,8 +7,7 @@ A table is a one-byte prefix. Three tables hold user keys:
 - versions `v` + escaped user key + main + `_` + sub: `t` for a tombstone; otherwise empty or, from format 3 on, the
   size of the KeyValue (4 bytes)
 
-The prefix `K` is reserved for further keyspaces (`K` + id + table + row). Pointers hold no such prefix, so adding them
-rewrites no row.
+A named keyspace has the same rows behind the prefix `K` + ID (`prefixed.py`). Pointers hold no such prefix.
 
 A restore that bumps the revision leaves a history row without a value, and a version row for the empty key. Only hashes
 and exported files include them.

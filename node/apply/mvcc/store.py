@@ -11,8 +11,9 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.current import CurrentKeys
+from kvorum.node.apply.mvcc.current import CachePool, CurrentKeys
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position, View
+from kvorum.node.apply.mvcc.deltas import Deltas
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, read_history
@@ -20,6 +21,7 @@ from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
 from kvorum.node.apply.mvcc.message import HeaderFields, Headers
 from kvorum.node.apply.mvcc.migration import Migration
 from kvorum.node.apply.mvcc.pointers import POINTER, size_of
+from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
 from kvorum.node.apply.mvcc.replay import Revision, replay
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
@@ -38,7 +40,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.pb.varint import SHORT, VARINT, varint
 
-__all__ = ["SlicedRead", "Store"]
+__all__ = ["NamedStore", "SlicedRead", "Store"]
 
 CACHE_BYTES: Final = 32 * MIB
 
@@ -87,7 +89,7 @@ class Store:
     """
 
     def __init__(
-        self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int = CACHE_BYTES
+        self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int | CachePool = CACHE_BYTES
     ) -> None:
         """Loads the key index: 0.3 us per key. The first start after an earlier release takes 0.4 us per key and also
         reads the values."""
@@ -207,7 +209,7 @@ class Store:
         self.compact_to(CompactionRequest.FromString(request).revision)
         return self.header()
 
-    def compact_to(self, revision: int) -> None:
+    def compact_to(self, revision: int, *, may_hash: bool = True) -> None:
         """See `compact`."""
         if revision <= self.keyspace.compacted_revision:
             raise ApiError(errors.COMPACTED)
@@ -215,7 +217,7 @@ class Store:
             raise ApiError(errors.FUTURE_REV)
         keys = len(self.keyspace.current.index)
         hashed = self.hashes_compactions or (keys <= HASHED_KEYS and self.keyspace.live_bytes <= HASHED_BYTES)
-        self.compaction.schedule(revision, hashed=hashed, retained_rows=keys + self.revision - revision)
+        self.compaction.schedule(revision, hashed=hashed and may_hash, retained_rows=keys + self.revision - revision)
         self.keyspace.compacted_revision = revision
 
     def replay(self, revisions: list[Revision]) -> None:
@@ -232,12 +234,15 @@ class Store:
 
         Raises the database's error; then nothing is lost, and the call can be repeated.
         """
+        self.database.commit(self._stage(cursor))
+        self.keyspace.committed_revision = self.keyspace.revision
+        self.cursor = cursor
+
+    def _stage(self, cursor: Cursor) -> Position:
         keyspace = self.keyspace
         row_bytes = keyspace.history_bytes + keyspace.live_bytes
         self.database.pending[LIVE_BYTES] = _LIVE_BYTES.pack(keyspace.revision, row_bytes, keyspace.live_bytes)
-        self.database.commit(Position(cursor, keyspace.revision, row_bytes))
-        keyspace.committed_revision = keyspace.revision
-        self.cursor = cursor
+        return Position(cursor, keyspace.revision, row_bytes)
 
     def take_events(self) -> list[Event]:
         """The events of every revision since the last call, in order."""
@@ -362,6 +367,40 @@ class Store:
         """Closes the database and discards uncommitted writes, which the WAL has. Release all sliced reads first."""
         self.compaction.release()
         self.database.close()
+
+
+class NamedStore(Store):
+    """A named keyspace's store, which is committed in one write with the default keyspace's."""
+
+    database: PrefixedDatabase
+
+    def __init__(self, root: Store, keyspace_id: int, leases: Leases, pool: CachePool) -> None:
+        super().__init__(PrefixedDatabase(root.database, keyspace_id), leases, root._headers.identity, cache_bytes=pool)
+        self.keyspace.deltas = Deltas(self.database, root.keyspace.deltas)
+        self.hashes_compactions = root.hashes_compactions
+        self._staged = self.database.position
+        self.follow_term(root)
+
+    def follow_term(self, root: Store) -> None:
+        """Takes over the Raft term for response headers."""
+        self._headers = root._headers
+
+    def before_commit(self) -> None:
+        """Adds the writes to the root's batch."""
+        self._staged = self._stage(self.cursor)
+        self.database.stage(self._staged)
+        self.database.copy_pending()
+
+    def after_commit(self) -> None:
+        """The root's commit has succeeded."""
+        self.database.pending = {}
+        self.database.position = self._staged
+        self.keyspace.committed_revision = self.keyspace.revision
+
+    def sizes(self) -> tuple[int, int]:
+        """Both count rows, because files cannot be attributed to a keyspace."""
+        size_bytes = EMPTY_BYTES + max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
+        return size_bytes, size_bytes
 
 
 def _live_keys(database: Database) -> tuple[list[bytes], int]:

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
@@ -19,6 +19,7 @@ from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
 from kvorum.node.apply.machine.downgrade import validate_downgrade
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed
@@ -27,16 +28,26 @@ from kvorum.node.apply.mvcc.store import lone_key
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.read_index import RANGE, PendingReads, ReadIndex, split
 from kvorum.node.apply.reads.leases import LeaseReads
+from kvorum.node.apply.reads.queries import QUERIES, Query
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.check import check_range
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
-from kvorum.node.links.requests import DEFERRABLE, DEFERRED, ELSEWHERE, OWN, READ, REPLY, Op, is_user, pack_read
+from kvorum.node.links.requests import (
+    ADDRESS,
+    DEFERRABLE,
+    DEFERRED,
+    ELSEWHERE,
+    IN_KEYSPACE,
+    OWN,
+    READ,
+    REPLY,
+    Op,
+    is_user,
+    pack_read,
+)
 from kvorum.node.slow_log import LINES_PER_S
 from kvorum.pb.rpc_pb2 import (
-    AuthRoleGetRequest,
-    AuthStatusResponse,
-    AuthUserGetRequest,
     DowngradeRequest,
     MemberListResponse,
     RangeRequest,
@@ -53,6 +64,12 @@ CLOCK_CHECK_MASK: Final = 15
 
 FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE, Op.LEADER_BARRIER})
 """Operations that other members may forward to the leader."""
+
+CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE, Op.KEYSPACE_LIST})
+"""Operations that a named keyspace does not have."""
+
+TXN_READ: Final = int(Op.TXN_READ)
+DESCRIBE: Final = int(Op.DESCRIBE)
 
 MAX_FORWARDS: Final = 10_000
 """Limit on queued frames of forwarded requests."""
@@ -84,6 +101,7 @@ class ReadDispatcher(SlicedReads):
         times: ApplyTimer,
         tokens: SimpleTokens,
         quota_bytes: int = 0,
+        free_bytes: Callable[[], int] = lambda: 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
     ) -> None:
         """`on_defragment` is called when a defragmentation starts and when it finishes."""
@@ -92,24 +110,18 @@ class ReadDispatcher(SlicedReads):
         self._tokens = tokens
         self._request_timeout_s = request_timeout_s
         self.read_index = ReadIndex(request_timeout_s)
-        self.leases = LeaseReads(machine, outbox, figures, now, leadership, self.read_index, request_timeout_s)
+        self.leases = LeaseReads(outbox, figures, now, leadership, self.read_index, request_timeout_s)
         self._parked: dict[int, deque[Parked]] = {}  # by front
         self._forwards: deque[tuple[bytes, Parked]] = deque()
         self._turn_bytes = 0
-        users = machine.users
-        self._handlers: dict[int, Callable[[bytes], bytes]] = {
-            Op.LEASE_LEASES: lambda _body: self.leases.leases(),
+        self._quota_bytes = quota_bytes
+        self._handlers: dict[int, Query] = {
+            **QUERIES,
             Op.MEMBER_LIST: self._member_list,
-            Op.AUTH_STATUS: self._auth_status,
-            Op.PASSWORD: self._password,
-            Op.USER_GET: lambda body: self._said(users.roles_of(AuthUserGetRequest.FromString(body).name)),
-            Op.USER_LIST: lambda _body: self._said(users.names()),
-            Op.ROLE_GET: lambda body: self._said(users.permissions_of(AuthRoleGetRequest.FromString(body).role)),
-            Op.ROLE_LIST: lambda _body: self._said(users.role_names()),
-            **{op: lambda _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},  # already authorized
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
-            Op.DESCRIBE: lambda body: machine.replica.describe(body, quota_bytes, max_request_bytes),
+            Op.DESCRIBE: self._describe,
             Op.LEADER_BARRIER: self._leader_barrier,
+            Op.KEYSPACE_LIST: lambda _keyspace, body: machine.named.page(body, free_bytes()),
         }
 
     def on_frame(self, frame: Frame) -> None:
@@ -223,7 +235,8 @@ class ReadDispatcher(SlicedReads):
         """Serves the rest of a frame until the deadline; returns the offset of the first unserved read."""
         data, at, is_current, came_s = parked
         replies: list[bytes] = []
-        begin_range = self._machine.store.begin_range
+        machine = self._machine
+        begin_range = machine.store.begin_range
         handlers = self._handlers
         unpack = READ.unpack_from
         pack_reply = REPLY.pack
@@ -253,10 +266,17 @@ class ReadDispatcher(SlicedReads):
                 asks = data[at : at + user_bytes]
             at += length
             try:
-                if op == RANGE:
+                if flags >= IN_KEYSPACE or rejection is not None:
+                    ranges += op == RANGE
+                    user = data[at - length : at - length + user_bytes]
+                    begun = self._route(front, sequence, op, flags, user, body, parked)
+                    if begun is None:
+                        later += op == RANGE
+                        continue
+                    txns += op == TXN_READ
+                    reply = begun
+                elif op == RANGE:
                     ranges += 1
-                    if rejection is not None:
-                        raise ApiError(rejection)
                     if not with_users:
                         read = begin_range(body)
                     else:
@@ -272,22 +292,23 @@ class ReadDispatcher(SlicedReads):
                     if type(read) is not bytes:  # isinstance on an abstract class costs 0.2 us
                         # Restart it when it is scheduled; this view would be stale by then.
                         self._later(
-                            ReadRequest(front, sequence, op, body, came_s, asks, flags), partial(begin_range, body)
+                            ReadRequest(front, sequence, op, body, came_s, asks, flags, machine),
+                            partial(begin_range, body),
                         )
                         later += 1
                         continue
                     reply = read
                 else:
-                    if rejection is not None:
-                        self._machine.replica.check(op)
                     if with_users:
                         if front == Process.RAFT:
                             asks = OWN
                         guard.check(op, asks, body)
                     if op in handlers:
-                        reply = handlers[op](body)
+                        reply = handlers[op](machine, body)
                     else:
-                        begun = self._begin(ReadRequest(front, sequence, op, body, came_s, asks, flags), is_current)
+                        begun = self._begin(
+                            ReadRequest(front, sequence, op, body, came_s, asks, flags, machine), is_current
+                        )
                         if begun is None:
                             continue
                         txns += 1
@@ -318,20 +339,44 @@ class ReadDispatcher(SlicedReads):
         self._outbox.add(front, replies)
         return at
 
+    def _route(
+        self, front: Reader, sequence: int, op: int, flags: int, user: bytes, body: bytes, parked: Parked
+    ) -> bytes | None:
+        """The general path, for a keyspace that is named or not active. Returns None if the reply follows later."""
+        keyspace: KeyspaceMachine = self._machine
+        if flags & IN_KEYSPACE:
+            if op in CLUSTER_READS:
+                raise ApiError(errors.NOT_IN_KEYSPACE)
+            keyspace = named = self._machine.named.find(user, op)
+            named.reads += op != DESCRIBE
+            user = user[ADDRESS.size :]
+        if not keyspace.users.enabled:
+            user = b""
+        elif front == Process.RAFT:
+            user = OWN
+        keyspace.check_read(op, user, body)
+        if op == RANGE and type(reply := keyspace.store.begin_range(body)) is bytes:
+            return reply
+        if op in self._handlers:
+            return self._handlers[op](keyspace, body)
+        return self._begin(ReadRequest(front, sequence, op, body, parked[3], user, flags, keyspace), parked[2])
+
     def _begin(self, ask: ReadRequest, is_current: bool) -> bytes | None:
         """Starts a read that may take several slices or have to wait; returns None in that case."""
-        front, sequence, op, body, _, asks, _ = ask
-        store = self._machine.store
+        front, sequence, op, body, _, _, _, keyspace = ask
+        store = keyspace.store
         match op:
             case Op.TXN_READ:
                 self._metrics.read_txns += 1
                 return self._txn(ask)
             case Op.LEASE_KEEP_ALIVE:
-                self.leases.keep_alive(front, sequence, body, asks, is_current=is_current)
+                self.leases.keep_alive(ask, is_current=is_current)
             case Op.LEASE_TIME_TO_LIVE:
-                self.leases.time_to_live(front, sequence, body, asks)
+                self.leases.time_to_live(ask)
             case Op.TOKEN:
-                self._find_token(front, sequence, body, is_current)
+                self._find_token(keyspace, front, sequence, body, is_current)
+            case Op.RANGE:
+                self._later(ask, partial(store.begin_range, body))
             case Op.STREAM_CREDIT:
                 self._credit_stream(ask)
             case Op.HASH_KV:
@@ -345,41 +390,38 @@ class ReadDispatcher(SlicedReads):
                 self._stream(ask)
         return None
 
-    def _find_token(self, front: Reader, sequence: int, body: bytes, is_current: bool) -> None:
+    def _find_token(
+        self, keyspace: KeyspaceMachine, front: Reader, sequence: int, body: bytes, is_current: bool
+    ) -> None:
         """Looks up a token's user. If its entry may not be applied yet, retries after a read index (A12)."""
         text = body.decode()
-        user = self._tokens.find(text, self._now())
+        user = self._tokens.find(keyspace.token_key(text), self._now())
         if user is not None:
             self._outbox.reply(front, sequence, user)
         elif is_current or not _is_later(text, self._machine.applied_index):
             self._outbox.fail(front, sequence, *errors.INVALID_AUTH_TOKEN)
-        elif not self.read_index.add(front, pack_read(Op.TOKEN, sequence, body), 0, self._now()):
+        elif not self.read_index.add(
+            front, pack_read(Op.TOKEN, sequence, body, address=keyspace.address), 0, self._now()
+        ):
             self._outbox.fail(front, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _leader_barrier(self, _body: bytes) -> bytes:
+    def _describe(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
+        response = keyspace.usage(self._quota_bytes)
+        response.max_request_bytes = self._max_request_bytes
+        return keyspace.replica.describe(body, response)
+
+    def _leader_barrier(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:
         if not self._leadership.leads:
             raise ApiError(Status(ELSEWHERE, ""))
         return b""
 
-    def _member_list(self, _body: bytes) -> bytes:
+    def _member_list(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:
         members = self._machine.membership.members()
         return self._machine.store.header(0) + MemberListResponse(members=members).SerializeToString()
 
-    def _downgrade_validate(self, body: bytes) -> bytes:
+    def _downgrade_validate(self, _keyspace: KeyspaceMachine, body: bytes) -> bytes:
         reply = validate_downgrade(self._machine.membership, DowngradeRequest.FromString(body))
         return self._machine.store.header() + reply
-
-    def _auth_status(self, _body: bytes) -> bytes:
-        users = self._machine.users
-        return self._said(AuthStatusResponse(enabled=users.enabled, authRevision=users.revision))
-
-    def _password(self, body: bytes) -> bytes:
-        users = self._machine.users
-        return users.revision.to_bytes(8, "little") + users.password_hash(body.decode())
-
-    def _said(self, response: Message) -> bytes:
-        """Adds the header to an auth response (A57)."""
-        return self._machine.store.header() + response.SerializeToString()
 
 
 def _is_later(token: str, index: int) -> bool:
@@ -413,9 +455,14 @@ def _answered(data: bytes, at: int, replies: Iterable[bytes]) -> Iterator[Comple
 def _is_forward(data: bytes, at: int) -> bool:
     """Validates a peer's frame: `data[at:]` must be a sequence of READ records with forwardable ops."""
     while at + READ.size <= len(data):
-        length, op, _, user_bytes, _ = READ.unpack_from(data, at)
+        length, op, flags, user_bytes, _ = READ.unpack_from(data, at)
         at += READ.size
-        if op not in FORWARDED or user_bytes > length or not is_user(data[at : at + user_bytes]):
+        skipped = ADDRESS.size if flags & IN_KEYSPACE else 0
+        if (
+            op not in FORWARDED
+            or not skipped <= user_bytes <= length
+            or not is_user(data[at + skipped : at + user_bytes])
+        ):
             return False
         at += length
     return at == len(data)

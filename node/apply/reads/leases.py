@@ -13,17 +13,16 @@ from typing import Final, NamedTuple
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.leadership import Leadership
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.lessor import NOT_PRIMARY, WAIT
-from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.read_index import ReadIndex
+from kvorum.node.apply.reads.sliced import ReadRequest
 from kvorum.node.links.requests import ELSEWHERE, Op, pack_read
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
-    LeaseLeasesResponse,
-    LeaseStatus,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
@@ -39,6 +38,7 @@ class _Waiting(NamedTuple):
     body: bytes
     until: float
     asks: bytes
+    keyspace: KeyspaceMachine
 
 
 class LeaseReads:
@@ -46,7 +46,6 @@ class LeaseReads:
 
     def __init__(
         self,
-        machine: StateMachine,
         outbox: Outbox,
         figures: ApplyMetrics,
         now: Callable[[], float],
@@ -54,7 +53,6 @@ class LeaseReads:
         read_index: ReadIndex,
         timeout_s: float,
     ) -> None:
-        self._machine = machine
         self._outbox = outbox
         self._metrics = figures
         self._now = now
@@ -63,23 +61,20 @@ class LeaseReads:
         self._timeout_s = timeout_s
         self._waiting: list[_Waiting] = []
 
-    def keep_alive(self, reader: Reader, sequence: int, body: bytes, asks: bytes, *, is_current: bool) -> None:
+    def keep_alive(self, ask: ReadRequest, *, is_current: bool) -> None:
         """Renews a lease. `is_current`: every grant that preceded the request is applied here.
 
         If a revocation is in flight, the response waits for it (L9). Raises DecodeError.
         """
-        until = self._now() + self._timeout_s
-        self._keep_alive(_Waiting(reader, sequence, Op.LEASE_KEEP_ALIVE, body, until, asks), is_current)
+        self._keep_alive(self._with_deadline(ask), is_current)
 
-    def time_to_live(self, reader: Reader, sequence: int, body: bytes, asks: bytes) -> None:
+    def time_to_live(self, ask: ReadRequest) -> None:
         """Responds with a lease's remaining TTL. Raises DecodeError."""
-        until = self._now() + self._timeout_s
-        self._time_to_live(_Waiting(reader, sequence, Op.LEASE_TIME_TO_LIVE, body, until, asks))
+        self._time_to_live(self._with_deadline(ask))
 
-    def leases(self) -> bytes:
-        """The IDs of all leases known to this member (L18)."""
-        leases = [LeaseStatus(ID=lease_id) for lease_id in self._machine.lessor.leases()]
-        return self._machine.store.header() + LeaseLeasesResponse(leases=leases).SerializeToString()
+    def _with_deadline(self, ask: ReadRequest) -> _Waiting:
+        reader, sequence, op, body, _, asks, _, keyspace = ask
+        return _Waiting(reader, sequence, op, body, self._now() + self._timeout_s, asks, keyspace)
 
     @property
     def waits(self) -> bool:
@@ -94,7 +89,7 @@ class LeaseReads:
         self._waiting = []
         for ask in waiting:
             try:  # permissions may have been revoked, or keys attached
-                self._machine.check_read(ask.op, ask.asks, ask.body)
+                ask.keyspace.check_read(ask.op, ask.asks, ask.body)
             except ApiError as error:
                 self._outbox.fail(ask.reader, ask.sequence, *error.status)
                 continue
@@ -104,12 +99,12 @@ class LeaseReads:
                 self._time_to_live(ask)
 
     def _keep_alive(self, ask: _Waiting, is_current: bool) -> None:
-        reader, sequence, _, body, until, asks = ask
+        reader, sequence, _, body, until, asks, keyspace = ask
         lease_id = LeaseKeepAliveRequest.FromString(body).ID
-        header = self._machine.store.header()  # before the renewal (L11)
+        header = ask.keyspace.store.header()  # before the renewal (L11)
         now = self._now()
         try:
-            ttl_s = self._machine.lessor.keep_alive(lease_id, now)
+            ttl_s = ask.keyspace.lessor.keep_alive(lease_id, now)
         except ApiError:
             self._wait_to_lead(ask, now)
             return
@@ -123,7 +118,7 @@ class LeaseReads:
             reply = header + LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s).SerializeToString()
             self._outbox.reply(reader, sequence, reply)
         elif not self._read_index.add(
-            reader, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=asks), 0, now
+            reader, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=asks, address=keyspace.address), 0, now
         ):  # which first confirms that an unknown lease does not exist (L13)
             self._outbox.fail(reader, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
 
@@ -131,14 +126,14 @@ class LeaseReads:
         request = LeaseTimeToLiveRequest.FromString(ask.body)
         now = self._now()
         try:
-            found = self._machine.lessor.time_to_live(request.ID, now, keys=request.keys)
+            found = ask.keyspace.lessor.time_to_live(request.ID, now, keys=request.keys)
         except ApiError:
             self._wait_to_lead(ask, now)
             return
         response = LeaseTimeToLiveResponse(
             ID=request.ID, TTL=found.ttl_s, grantedTTL=found.granted_ttl_s, keys=found.keys
         )
-        self._outbox.reply(ask.reader, ask.sequence, self._machine.store.header() + response.SerializeToString())
+        self._outbox.reply(ask.reader, ask.sequence, ask.keyspace.store.header() + response.SerializeToString())
 
     def _wait_to_lead(self, waiting: _Waiting, now: float) -> None:
         """The lessor is not primary: waits if that is temporary, otherwise redirects or fails the request."""

@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvorum.errors import ApiError, Code
+from kvorum.errors import NO_KEYSPACE, ApiError, Code
 from kvorum.node.apply.host.host import Job
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe
@@ -52,6 +53,7 @@ class ReadRequest(NamedTuple):
     asks: bytes
     """The caller (`pack_user`); set only while authentication is enabled."""
     flags: int
+    keyspace: KeyspaceMachine
 
 
 @dataclass(slots=True)
@@ -131,7 +133,7 @@ class SlicedReads:
 
     def _txn(self, ask: ReadRequest) -> bytes | None:
         """The response to a read-only transaction, or None if it follows later."""
-        store = self._machine.store
+        store = ask.keyspace.store
         txn = TxnRead(store.keyspace, ask.body, store.header())
         while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= WHOLE_BYTES:
             if (reply := txn.step(SLICE_ROWS)) is not None:
@@ -166,7 +168,7 @@ class SlicedReads:
         self._queued.append(self._stepped(ask, begin, took_s))
 
     def _stepped(self, ask: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None) -> Task:
-        front, sequence, op, body, came_s, _, flags = ask
+        front, sequence, op, body, came_s, _, flags, _ = ask
         while not self._outbox.open(front):
             yield False
         started = self._now()
@@ -183,6 +185,7 @@ class SlicedReads:
                         return
                     rows = SLICE_ROWS
                     yield True
+                    _check_exists(ask)
                 pieces = slice_
         except (ApiError, ReadFailed) as error:
             self._times.read_alone(came_s, started, CompletedRead(op, body, b"", error.status.message))
@@ -221,16 +224,17 @@ class SlicedReads:
 
     def _check_again(self, ask: ReadRequest) -> None:
         """Authorizes a queued read again, because it will see the current data. Raises ApiError."""
+        _check_exists(ask)
         if ask.asks:  # otherwise authentication was disabled when it arrived
-            self._machine.check_read(ask.op, ask.asks, ask.body)
+            ask.keyspace.check_read(ask.op, ask.asks, ask.body)
 
     def _streamed(self, flow: _Flow) -> Task:
         """A RangeStream continues as its client reads."""
-        front, sequence, _, body, _, _, flags = flow.ask
+        front, sequence, _, body, _, _, flags, keyspace = flow.ask
         try:
             if flow.stream is None:
                 self._check_again(flow.ask)
-                flow.stream = self._machine.store.begin_range_stream(body, self._max_request_bytes)
+                flow.stream = keyspace.store.begin_range_stream(body, self._max_request_bytes)
             stream = flow.stream
             while not stream.done:
                 if flow.is_cancelled:
@@ -249,6 +253,7 @@ class SlicedReads:
                     stream.release()
                     yield False
                     continue
+                _check_exists(flow.ask)
                 message = stream.step(SLICE_ROWS)
                 if message is None:
                     yield True
@@ -296,3 +301,9 @@ class SlicedReads:
                     self._outbox.reply(front, sequence, b"")
         self._defragmenting = False
         self._on_defragment(False)  # before the replies are flushed
+
+
+def _check_exists(ask: ReadRequest) -> None:
+    """The rows of a deleted keyspace disappear between slices."""
+    if ask.keyspace.is_deleted:
+        raise ApiError(NO_KEYSPACE)

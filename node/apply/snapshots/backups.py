@@ -1,7 +1,8 @@
 """Creates backup files for the Snapshot RPC: a subprocess of apply exports a checkpoint, and a front streams it.
 
 One export runs at a time. Requests that arrive meanwhile wait for the next, so a backup contains every write
-acknowledged before its request. They share the file, each under a name that the front unlinks after opening it.
+acknowledged before its request. Those for one keyspace share the file, each under a name that the front unlinks after
+opening it.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ class ExportJob(Protocol):
         """Aborts the export."""
 
 
-def export_in_subprocess(checkpoint: str, path: str) -> ExportJob:
+def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> ExportJob:
     """Starts the export."""
-    return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path)
+    return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path, *keyspace_id)
 
 
 class Backups:
@@ -67,10 +68,12 @@ class Backups:
         now: Callable[[], float],
         free_bytes: Callable[[], int],
         took: Callable[[float], None],
-        write: Callable[[str, str], ExportJob] = export_in_subprocess,
+        write: Callable[..., ExportJob] = export_in_subprocess,
         files: Files | None = None,
         on_damage: Callable[[ReadFailed], None] = lambda _error: None,
+        size_of: Callable[[int], int | None] = lambda _keyspace_id: None,
     ) -> None:
+        self._size_of = size_of
         self._on_damage = on_damage
         self._database = database
         self._snap_path = snap_path
@@ -81,7 +84,7 @@ class Backups:
         self._took = took
         self._write = write
         self._files = files or Files()
-        self._waiting: list[Ask] = []
+        self._waiting: dict[int, list[Ask]] = {}  # by keyspace, in turn
         self._asks: list[Ask] = []  # served by the current run
         self._runs = 0
         self._job: Job | None = None
@@ -94,9 +97,9 @@ class Backups:
         """Whether `poll` has work or results pending."""
         return self._job is not None or bool(self._waiting)
 
-    def ask(self, front: int, number: int) -> None:
-        """Queues a snapshot request; the fronts limit their number."""
-        self._waiting.append((front, number))
+    def ask(self, front: int, number: int, keyspace_id: int = 0) -> None:
+        """Queues a snapshot request, by default for the whole cluster; the fronts limit their number."""
+        self._waiting.setdefault(keyspace_id, []).append((front, number))
 
     def poll(self) -> list[tuple[int, bytes]]:
         """Starts queued requests and returns (front, BACKUP payload) for finished ones, without blocking. Call it after
@@ -126,17 +129,20 @@ class Backups:
 
     def _begin(self) -> None:
         if self._job is None and self._waiting:
-            self._asks, self._waiting = self._waiting, []
+            keyspace_id = next(iter(self._waiting))
+            self._asks = self._waiting.pop(keyspace_id)
             self._runs += 1
             self._failure = ""
             # Clients may have read these changes, which are committed once the disk has space.
             is_behind = bool(self._database.pending)
-            self._job = self._run_in_thread("backup", partial(self._make, is_behind))
+            self._job = self._run_in_thread(
+                "backup", partial(self._make, is_behind, keyspace_id, self._size_of(keyspace_id))
+            )
 
     def _place(self, front: int, number: int) -> str:
         return f"{self._snap_path}/{NAME}{front}-{number}"
 
-    def _make(self, is_behind: bool) -> None:
+    def _make(self, is_behind: bool, keyspace_id: int, size_bytes: int | None) -> None:
         """Runs in a thread and must not raise."""
         began = self._now()
         path = f"{self._snap_path}/{NAME}{self._runs}"
@@ -144,9 +150,9 @@ class Backups:
         try:
             if is_behind:
                 raise CheckpointError("no disk space to commit the latest writes")
-            self._check_capacity()
+            self._check_capacity(size_bytes or self._database.size_bytes)
             make_checkpoint(self._database, checkpoint, self._free_bytes())
-            self._writing = self._write(checkpoint, path)
+            self._writing = self._write(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
             if self._closed:  # closed just before the line above
                 self._writing.kill()
             self._writing.result()
@@ -171,8 +177,8 @@ class Backups:
         except OSError as error:
             self._logger.warn("cannot remove snapshot files", path=path, error=str(error))
 
-    def _check_capacity(self) -> None:
+    def _check_capacity(self, size_bytes: int) -> None:
         """A file that fills the disk would stop all writes."""
-        free_bytes, size_bytes = self._free_bytes(), self._database.size_bytes
+        free_bytes = self._free_bytes()
         if free_bytes < size_bytes + RESERVE_BYTES:
             raise CheckpointError(f"the disk has {free_bytes} bytes left, and the file may take {size_bytes}")

@@ -2,6 +2,8 @@
 
 It contains keys with their history, leases, users, roles, alarms and the compacted revision. Cluster metadata (members,
 versions, Raft index) is omitted so that a restored cluster does not inherit it.
+
+A cluster's file holds each named keyspace in two more buckets, which etcd ignores: its history, and all the rest.
 """
 
 from __future__ import annotations
@@ -9,17 +11,22 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from heapq import merge
+from operator import itemgetter
 from typing import BinaryIO, Final
 
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
+from kvorum.node.apply.machine.named import CREATED, LIVE, row_of, stored_ids
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, mark
 from kvorum.node.backup.writer import Row, write_database
 from kvorum.node.datadir import FILE_MODE
+from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.varint import varint
 
 LEASE_TABLE_END: Final = bytes((LEASE_TABLE[0] + 1,))
@@ -31,8 +38,10 @@ SCHEDULED: Final = b"scheduledCompactRev"
 FINISHED: Final = b"finishedCompactRev"
 
 CATALOG_BUCKET: Final = b"kvorum"
+CATALOG_CREATED: Final = b"created"
 CATALOG_ENTRY: Final = b"entry"
-"""Only in the file of a keyspace that has been part of a replication. etcd ignores the bucket."""
+CATALOG_IDS: Final = b"ids"
+"""The bucket exists only with replication or named keyspaces. Its keys: see `named.py` and `catalog.py`."""
 
 _REPLICA_TTL: Final = (60).to_bytes(8)
 """For a replica's leases, whose TTL is unknown: the file format requires one."""
@@ -43,22 +52,27 @@ _LEASE_TAGS: Final = (b"\x08", b"\x10", b"\x18")
 _READ_BYTES: Final = 1 << 20
 
 
-def write_backup(checkpoint: str, path: str) -> bytes:
+def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
     """Exports the store at `checkpoint` to a new file at `path` and appends its SHA-256. The result is empty.
 
-    Raises OSError and database errors.
+    With a decimal `keyspace_id`, the file holds only that keyspace. Raises OSError and database errors.
     """
     database = Database(checkpoint, read_only=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
     with os.fdopen(fd, "w+b", buffering=_READ_BYTES) as file:
-        write_store(file, database)
+        write_store(file, database, int(keyspace_id or 0))
     database.close()
     return b""
 
 
-def write_store(file: BinaryIO, database: Database) -> None:
+def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:
     """As `write_backup`, into an empty seekable file."""
-    write_database(file, buckets(database))
+    if not keyspace_id:
+        write_database(file, buckets(database))
+    elif database.get(row_of(keyspace_id)) == LIVE:
+        write_database(file, _etcd_buckets(PrefixedDatabase(database, keyspace_id)))
+    else:
+        raise FileNotFoundError("the keyspace was deleted")
     file.seek(0)
     digest = sha256()
     while data := file.read(_READ_BYTES):
@@ -67,13 +81,36 @@ def write_store(file: BinaryIO, database: Database) -> None:
 
 
 def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+    """All buckets of a cluster's file, sorted by name."""
+    return iter(merge(_etcd_buckets(database), _own_buckets(database), key=itemgetter(0)))
+
+
+def keyspace_buckets(keyspace_id: int) -> tuple[bytes, bytes]:
+    """The names of a named keyspace's buckets. A key of the second is a bucket's name, a zero byte and its key."""
+    return b"kvorum/%016x/key" % keyspace_id, b"kvorum/%016x/rest" % keyspace_id
+
+
+def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+    views = {keyspace_id: PrefixedDatabase(database, keyspace_id) for keyspace_id in stored_ids(database)}
+    entries = {keyspace_id: view.get(catalog.ROW) or b"" for keyspace_id, view in views.items()}
+    complete = [one for one, entry in entries.items() if CatalogEntry.FromString(entry).state != catalog.IMPORTING]
+    listed = {CATALOG_CREATED: database.get(CREATED), CATALOG_ENTRY: database.get(catalog.ROW)}
+    listed[CATALOG_IDS] = b"".join(keyspace_id.to_bytes(8) for keyspace_id in complete)
+    if rows := [(key, value) for key, value in listed.items() if value]:
+        yield CATALOG_BUCKET, rows
+    for keyspace_id in complete:
+        parts = dict(_etcd_buckets(views[keyspace_id])) | {CATALOG_BUCKET: [(CATALOG_ENTRY, entries[keyspace_id])]}
+        history, rest = keyspace_buckets(keyspace_id)
+        yield history, parts.pop(b"key")
+        yield rest, sorted((name + b"\0" + key, value) for name, part in parts.items() for key, value in part)
+
+
+def _etcd_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """The buckets of all etcd versions, sorted by name; etcd's tools expect each to exist."""
     yield b"alarm", sorted((alarm, b"") for _, alarm in database.committed(ALARM_TABLE, ALARM_TABLE_END))
     yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
     yield b"cluster", ()
     yield b"key", ((row[1:], kv) for row, kv in database.committed(HISTORY, HISTORY_END))
-    if (entry := database.get(catalog.ROW)) is not None:
-        yield CATALOG_BUCKET, [(CATALOG_ENTRY, entry)]
     yield b"lease", _leases(database)
     yield b"members", ()
     yield b"members_removed", ()

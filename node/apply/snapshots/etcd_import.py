@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Container, Iterable
+from functools import cached_property
 from hashlib import sha256
 from typing import Final, Protocol
 
@@ -14,10 +15,19 @@ from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE, UNKNOWN_TTL
-from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, POINTERS_FORMAT, Cursor, Database, Position
-from kvorum.node.apply.mvcc.message import key_of
+from kvorum.node.apply.machine.named import CREATED, LIVE, row_of
+from kvorum.node.apply.mvcc.database import (
+    CATALOG_FORMAT,
+    KEYSPACES_FORMAT,
+    POINTERS_FORMAT,
+    Cursor,
+    Database,
+    Position,
+)
+from kvorum.node.apply.mvcc.imports import REVISION_END, parse_row
 from kvorum.node.apply.mvcc.migration import stored_form
 from kvorum.node.apply.mvcc.pointers import size_of
+from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
     COMPACTION_SCHEDULED,
@@ -25,22 +35,27 @@ from kvorum.node.apply.mvcc.rows import (
     CURRENT_END,
     HISTORY,
     MARK_BYTES,
-    TOMBSTONE,
     mark,
     skipped_rows,
     versions_of,
 )
-from kvorum.node.apply.snapshots.etcd_export import CATALOG_BUCKET, CATALOG_ENTRY, FINISHED, SCHEDULED
+from kvorum.node.apply.snapshots.etcd_export import (
+    CATALOG_BUCKET,
+    CATALOG_CREATED,
+    CATALOG_ENTRY,
+    CATALOG_IDS,
+    FINISHED,
+    SCHEDULED,
+    keyspace_buckets,
+)
 from kvorum.node.backup.page import Damaged
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
 
 _BATCH_ROWS: Final = 3000
-_REVISION_END: Final = 1 << 63
 
 _SCHEDULED: Final = struct.Struct(">q")
 _FINISHED: Final = struct.Struct(">qQ")  # the revision, and the bytes freed by compaction (0 here)
@@ -53,10 +68,25 @@ class Buckets(Protocol):
         """The rows of a bucket, in order."""
 
 
+class _KeyspaceBuckets:
+    """The `Buckets` of a named keyspace in a cluster's file."""
+
+    def __init__(self, file: Buckets, keyspace_id: int) -> None:
+        self._file = file
+        self._history, rest = keyspace_buckets(keyspace_id)
+        self._rest = list(file.rows(rest))
+
+    def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
+        if name == b"key":
+            return self._file.rows(self._history)
+        return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]
+
+
 class EtcdImport:
     """An import of `file` into the empty `database`.
 
-    `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases and alarms.
+    `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases, alarms
+    and named keyspaces.
     """
 
     def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0) -> None:
@@ -75,6 +105,30 @@ class EtcdImport:
         """
         database = self._database
         database.need_format(POINTERS_FORMAT)
+        if CATALOG_CREATED in self._catalog and not self._replica_cluster:
+            self._import_named()
+        self._import(bump_revision, own_rows, cursor)
+        database.flush()
+        return self._revision
+
+    def _import_named(self) -> None:
+        database = self._database
+        database.need_format(KEYSPACES_FORMAT)
+        database.pending[CREATED] = self._catalog[CATALOG_CREATED]
+        ids = self._catalog.get(CATALOG_IDS, b"")
+        for keyspace_id in (int.from_bytes(ids[at : at + 8]) for at in range(0, len(ids), 8)):
+            part = EtcdImport(_KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
+            if part._catalog_entry().id != keyspace_id:
+                raise Damaged(f"keyspace {keyspace_id:x} has no catalog entry")
+            part._import(0, (), Cursor())
+            database.pending[row_of(keyspace_id)] = LIVE
+
+    @cached_property
+    def _catalog(self) -> dict[bytes, bytes]:
+        return dict(self._file.rows(CATALOG_BUCKET))
+
+    def _import(self, bump_revision: int, own_rows: Iterable[Row], cursor: Cursor) -> None:
+        database = self._database
         leases = {} if self._replica_cluster else self._read_leases()
         rows: list[Row] = []
         for row, kv in self._file.rows(b"key"):
@@ -88,7 +142,7 @@ class EtcdImport:
         self._revision = max(self._revision, scheduled)
         if bump_revision:
             self._revision += bump_revision
-            if self._revision >= _REVISION_END:
+            if self._revision >= REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
             database.write_unbatched(self._skipped(mark(scheduled, 0)))
@@ -114,27 +168,15 @@ class EtcdImport:
         pending.update(self._read_users())
         pending.update(own_rows)
         database.commit(Position(cursor, self._revision, self._row_bytes))
-        database.flush()
-        return self._revision
 
     def _rows_of(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
         """The history, versions and current rows for one key version."""
         revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
-        if len(revision_mark) < MARK_BYTES or revision_mark[8:9] != b"_" or tombstone not in (b"", TOMBSTONE):
-            raise Damaged(f"bucket b'key' has the invalid row {row!r}")
-        revision = int.from_bytes(row[:8], "big")
-        if revision >= _REVISION_END:
-            raise Damaged(f"invalid revision {revision}")
+        revision, parsed = parse_row(row, kv)
         self._revision = max(self._revision, revision)
         if not kv and not tombstone:
             return self._skipped(row)
-        try:
-            parsed = KeyValue.FromString(kv)
-        except DecodeError as error:
-            raise Damaged(f"row {row!r} is not a KeyValue: {error}") from None
         key = parsed.key
-        if not key or len(kv) < 2 or key_of(kv) != key:
-            raise Damaged(f"row {row!r} does not start with a key field")
         version = versions_of(key) + revision_mark
         self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
         self._attached.pop(key, None)
@@ -155,7 +197,7 @@ class EtcdImport:
 
     def _catalog_entry(self) -> CatalogEntry:
         try:
-            saved = CatalogEntry.FromString(dict(self._file.rows(CATALOG_BUCKET)).get(CATALOG_ENTRY, b""))
+            saved = CatalogEntry.FromString(self._catalog.get(CATALOG_ENTRY, b""))
         except DecodeError as error:
             raise Damaged(f"the catalog entry cannot be read: {error}") from None
         if not self._replica_cluster:

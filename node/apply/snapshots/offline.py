@@ -55,8 +55,10 @@ def execute(machine: StateMachine, entries: bytes) -> None:
             pass
     except BrokenInvariant as error:
         raise Damaged(f"cannot replay the WAL: {error}") from error
-    machine.store.commit(machine.cursor)
-    machine.store.take_events()
+    machine.commit()
+    for keyspace in (machine, *machine.named.touched):
+        keyspace.store.take_events()
+    machine.named.touched.clear()
 
 
 class _NoClients:

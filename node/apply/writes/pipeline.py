@@ -178,14 +178,15 @@ class WritePipeline:
         if self.state is IDLE:
             self.state = COMMIT_DEFERRED
             self.commit_at = now + DEFER_S
-        if self.has_entries or entries.executed_bytes >= DEFER_BYTES or len(self._database.pending) >= DEFER_ROWS:
+        rows = len(self._database.pending) + self._machine.named.uncommitted_requests
+        if self.has_entries or entries.executed_bytes >= DEFER_BYTES or rows >= DEFER_ROWS:
             self.commit_at = now
         return lent
 
     def _write(self) -> bool:
         try:
             with self._working:
-                self._machine.store.commit(self._machine.cursor)
+                self._machine.commit()
         except Exception as error:
             if not is_database_error(error):
                 raise

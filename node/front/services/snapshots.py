@@ -72,7 +72,7 @@ class Snapshots:
         self.in_flight += 1
         self._asked += 1
         self._waiting[self._asked] = call
-        self._ask(BACKUP_ASK.pack(self._asked))
+        self._ask(BACKUP_ASK.pack(self._asked, 0))
 
     def on_answer(self, data: bytes, at: int) -> None:
         """The payload of a BACKUP frame begins at `data[at]`."""

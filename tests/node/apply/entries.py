@@ -10,8 +10,9 @@ from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.machine.state_machine import USER_CHANGES, StateMachine
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
@@ -19,7 +20,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, encode_change
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.internal_pb2 import ClusterVersion, Founding, Login, MemberChange, Publish
-from kvorum.pb.operator_pb2 import ChangeRequest, ReplicateRequest
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ReplicateRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -54,6 +55,7 @@ OPS: dict[type[Message], Op] = {
     DowngradeRequest: Op.DOWNGRADE,
     LeaseCheckpointRequest: Op.LEASE_CHECKPOINT,
     ChangeRequest: Op.CATALOG_CHANGE,
+    CreateRequest: Op.KEYSPACE_CREATE,
     ReplicateRequest: Op.REPLICATE,
 }
 
@@ -175,7 +177,7 @@ class MachineUnderTest:
 
     def commit(self) -> None:
         self.commits += 1
-        self.store.commit(self.machine.cursor)
+        self.machine.commit()
         self.store.take_events()
 
     def take_replies(self) -> list[tuple[int, int, bytes]]:

@@ -38,10 +38,11 @@ ROOT_ONLY: Final = (
     *(Op.USER_GRANT_ROLE, Op.USER_REVOKE_ROLE, Op.ROLE_ADD, Op.ROLE_DELETE, Op.ROLE_LIST),
     *(Op.ROLE_GRANT_PERMISSION, Op.ROLE_REVOKE_PERMISSION),
     *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
+    *(Op.KEYSPACE_CREATE, Op.KEYSPACE_LIST),
 )
 ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
 ANYBODY: Final = (
-    Op.STREAM_CREDIT,  # internal to the front
+    *(Op.STREAM_CREDIT, Op.ACCESS),  # internal to the front
     *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
     *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
     # already checked by IS_ROOT
@@ -87,6 +88,10 @@ class Authorizer:
             **{op: lambda asks, _body: users.check_user(asks) for op in ANY_USER},
             **{op: lambda _asks, _body: None for op in ANYBODY},
         }
+
+    def close(self) -> None:
+        """Breaks the reference cycles, which the apply process does not collect."""
+        self._checks.clear()
 
     def check(self, op: int, asks: bytes, body: bytes) -> None:
         """`asks` is the caller (`pack_user`), or empty. Raises DecodeError and ApiError."""

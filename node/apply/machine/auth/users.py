@@ -46,6 +46,8 @@ ROOT: Final = "root"
 MAX_CACHED: Final = 10_000
 """Size of the permission cache, which is keyed by user and auth revision."""
 
+_OBJECT_BYTES: Final = 512
+
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 """The login error for a user created without a password (A8)."""
 
@@ -70,7 +72,11 @@ class AuthStore:
 
         Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
         """
+        self.size_bytes = 0
+        """Of all rows, with an allowance for their objects in memory."""
+        self._sizes: dict[bytes, int] = {}
         for key, value in rows:
+            self._count([(key, value)])
             if key == STATE:
                 self.revision, self._since, self.enabled = STATE_ROW.unpack(value)
             elif key.startswith(USERS):
@@ -94,6 +100,10 @@ class AuthStore:
             AuthRoleGrantPermissionRequest: self._grant_permission,
             AuthRoleRevokePermissionRequest: self._revoke_permission,
         }
+
+    def close(self) -> None:
+        """Breaks the reference cycles, which the apply process does not collect."""
+        del self.rights, self._changes
 
     # queries
 
@@ -181,6 +191,14 @@ class AuthStore:
         rows = self._changes[type(request)](request)
         if rows:
             self.rights.cache_clear()
+        return self._count(rows)
+
+    def _count(self, rows: list[Change]) -> list[Change]:
+        for row, value in rows:
+            self.size_bytes -= self._sizes.pop(row, 0)
+            if value is not None:
+                self._sizes[row] = len(row) + len(value) + _OBJECT_BYTES
+                self.size_bytes += self._sizes[row]
         return rows
 
     def export(self) -> Users:
@@ -209,7 +227,7 @@ class AuthStore:
         rows.update(map(self._user_row, self._users.values()))
         rows.update((ROLES + role.name, role.SerializeToString(deterministic=True)) for role in self._roles.values())
         self.rights.cache_clear()
-        return [*rows.items(), self._state()]
+        return self._count([*rows.items(), self._state()])
 
     def _enable(self, _: AuthEnableRequest) -> list[Change]:
         if self.enabled:

@@ -346,6 +346,6 @@ def test_a10_a_token_has_the_number_of_its_entry(machine: MachineUnderTest) -> N
     with_users(machine)
     code, body = machine.request(Login(name="ann", hash=b"h1", prefix="abc"))
     assert (code, AuthenticateResponse.FromString(body).token) == (0, "abc.3")
-    assert machine.logins == [("abc.3", pack_user("ann", 7, AuthMethod.LOGIN))]
+    assert machine.logins == [("/abc.3", pack_user("ann", 7, AuthMethod.LOGIN))]
     assert machine.request(Login(name="ann", hash=b"old", prefix="abc"))[0] == errors.AUTH_FAILED.code
     assert len(machine.logins) == 1

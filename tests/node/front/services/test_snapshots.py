@@ -30,7 +30,7 @@ class FrontUnderTest:
         self.aside: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         self.service = Snapshots(
             self.member,
-            lambda payload: self.asked.extend(BACKUP_ASK.unpack(payload)),
+            lambda payload: self.asked.extend(BACKUP_ASK.unpack(payload)[:1]),
             lambda work, done: self.aside.append((work, done)),
             free=lambda file: self.aside.append((partial(os.close, file), lambda _: None)),
         )

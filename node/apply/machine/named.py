@@ -1,0 +1,321 @@
+"""The named keyspaces of the state machine: their catalog, and the routing of requests by address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property
+from hashlib import blake2b
+from itertools import islice
+from typing import Final
+
+from google.protobuf.message import Message
+from sortedcontainers import SortedList
+
+from kvorum import errors, keyspaces
+from kvorum.errors import ApiError, Code, Status
+from kvorum.node.apply.machine import alarms, catalog, lessor
+from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.machine.catalog import require
+from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Cluster, Handlers, KeyspaceMachine
+from kvorum.node.apply.mvcc.current import CachePool
+from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
+from kvorum.node.apply.mvcc.store import CACHE_BYTES, NamedStore
+from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, Op
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
+
+TABLE: Final = b"G"
+"""Rows: TABLE + 8 bytes of ID -> LIVE, or PURGING until a deleted keyspace's rows are gone."""
+LIVE: Final = b"l"
+PURGING: Final = b"p"
+CREATED: Final = b"N"
+"""The row of the number of keyspaces ever created. It is the lower half of an ID, so no ID is used twice."""
+
+# These limits decide the outcome of logged requests, so a change needs a capability.
+MAX_KEYSPACES: Final = 16_384
+MAX_ALARMS: Final = 64
+MAX_USERS_BYTES: Final = 16 << 20
+"""Per keyspace. As in etcd, NOSPACE restricts neither alarms nor users."""
+
+LEASE_BYTES: Final = 256
+"""Each lease counts this much toward the quota: about its size in memory."""
+
+PAGE_ENTRIES: Final = 250
+"""A few milliseconds of work."""
+
+_ADDRESS_BYTES: Final = ADDRESS.size
+_KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
+_ACTIVATING: Final = (ChangeRequest.PROMOTE, ChangeRequest.FORCE, ChangeRequest.FINISH_IMPORT)
+_GROWS_USERS: Final = frozenset(
+    USER_CHANGES[op]
+    for op in (Op.USER_ADD, Op.USER_CHANGE_PASSWORD, Op.USER_GRANT_ROLE, Op.ROLE_ADD, Op.ROLE_GRANT_PERMISSION)
+)
+
+
+def row_of(keyspace_id: int) -> bytes:
+    """A keyspace's row in TABLE."""
+    return TABLE + keyspace_id.to_bytes(8)
+
+
+def stored_ids(database: Database, state: bytes = LIVE) -> list[int]:
+    """The committed keyspaces in this state."""
+    return [int.from_bytes(row[1:]) for row, value in database.table(TABLE) if value == state]
+
+
+class NamedKeyspace(KeyspaceMachine):
+    """A named keyspace. `entry` creates it; otherwise it is loaded."""
+
+    store: NamedStore
+
+    def __init__(self, owner: NamedKeyspaces, keyspace_id: int, entry: CatalogEntry | None = None) -> None:
+        default = owner.default
+        leases = lessor.Lessor(clock=default.lessor)
+        store = NamedStore(default.store, keyspace_id, leases, owner.caches)
+        table = store.database.table
+        if entry is not None:
+            store.database.pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
+        leases.restore(*map(table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
+        own_alarms = alarms.Alarms(table(alarms.TABLE), default.alarms)
+        super().__init__(owner.cluster, store, leases, own_alarms, AuthStore(table(auth_rows.TABLE)))
+        if self.replica.entry.id != keyspace_id:
+            raise store.database.missing(catalog.ROW)
+        self.id = keyspace_id
+        self.name = self.replica.entry.name
+        self.quota_bytes = 0
+        self.digest = 0
+        self.writes = self.reads = 0
+        self.compaction_waiters: list[tuple[int, int, bytes]] = []
+        """The origin, sequence and reply of new physical compactions; the consumer clears it."""
+        self._owner = owner
+
+    @cached_property
+    def _handlers(self) -> Handlers:
+        return self._make_handlers({Op.CATALOG_CHANGE: self._change})
+
+    @property
+    def used_bytes(self) -> int:
+        """The size that the quota applies to."""
+        return self.store.sizes()[1] + len(self.lessor) * LEASE_BYTES
+
+    def usage(self, _quota_bytes: int = 0, /) -> Description:
+        return Description(
+            used_bytes=self.used_bytes, quota_bytes=self.quota_bytes, writes=self.writes, reads=self.reads
+        )
+
+    def execute(self, user: bytes, op: int, body: bytes) -> bytes:
+        """Executes a logged request. Raises ApiError."""
+        handler = self._handlers.get(op)
+        if handler is None:
+            raise ApiError(errors.NOT_IN_KEYSPACE)
+        self.writes += 1
+        checked = self._checked()
+        return handler(body) if checked is None else checked(user, op, body, handler)
+
+    def check_read(self, op: int, asks: bytes, body: bytes) -> None:
+        if self.is_deleted:
+            raise ApiError(errors.NO_KEYSPACE)
+        super().check_read(op, asks, body)
+        if op == _KEEP_ALIVE:
+            self._owner.renewed[self] = None
+
+    def retire(self) -> None:
+        """See `Replica.retire`."""
+        self._replication(self.replica.retire, b"")
+        self._owner.index(self)
+
+    def _change(self, body: bytes) -> bytes:
+        action = ChangeRequest.FromString(body).action
+        if action in _ACTIVATING and any(one is not self for one in self._owner.serving(self.name)):
+            raise ApiError(errors.KEYSPACE_EXISTS)
+        reply = self.replica.change(body)
+        if action == ChangeRequest.DELETE:
+            self._delete()
+        else:
+            self._owner.index(self)
+            self._report_access()
+        return reply
+
+    def _delete(self) -> None:
+        self.is_deleted = True
+        self._owner.remove(self)
+        self._cluster.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
+        self.store.compaction.release()
+        self._handlers.clear()
+        self.guard.close()
+        self.users.close()
+
+    def _alarm(self, body: bytes) -> bytes:
+        request = AlarmRequest.FromString(body)
+        # A full table must not keep out the alarm of the quota.
+        is_first_no_space = request.alarm == AlarmType.NOSPACE and not self.alarms.active(AlarmType.NOSPACE)
+        if request.action == AlarmRequest.ACTIVATE and not is_first_no_space:
+            require(len(self.alarms.active()) < MAX_ALARMS, f"a keyspace has at most {MAX_ALARMS} alarms")
+        return super()._alarm(body)
+
+    def _change_users(self, request: type[Message], body: bytes) -> bytes:
+        if request in _GROWS_USERS:
+            require(self.users.size_bytes < MAX_USERS_BYTES, f"users and roles are limited to {MAX_USERS_BYTES} bytes")
+        return super()._change_users(request, body)
+
+
+class NamedKeyspaces:
+    """All named keyspaces. Nothing here costs time for an idle one."""
+
+    def __init__(self, cluster: Cluster, default: KeyspaceMachine) -> None:
+        self.cluster = cluster
+        self.default = default
+        self.caches = CachePool(CACHE_BYTES)
+        self.by_id: dict[int, NamedKeyspace] = {}
+        self.touched: dict[NamedKeyspace, None] = {}
+        """Keyspaces that have executed a request; the consumer clears it."""
+        self.changed: dict[NamedKeyspace, None] = {}
+        """Keyspaces that were loaded, created or deleted, or whose entry has changed; the consumer clears it."""
+        self.renewed: dict[NamedKeyspace, None] = {}
+        """Keyspaces that have served a keep-alive; the consumer clears it."""
+        self.uncommitted_requests = 0
+        self._database = default.store.database
+        self._ids = SortedList()
+        self._by_name: dict[str, list[NamedKeyspace]] = {}
+        self._active: dict[bytes, NamedKeyspace] = {}  # by address
+        self._dirty: dict[NamedKeyspace, None] = {}
+        self._digest = 0
+        if self._database.format >= KEYSPACES_FORMAT:
+            for keyspace_id in stored_ids(self._database):
+                self._add(NamedKeyspace(self, keyspace_id))
+
+    # requests
+
+    def find(self, user: bytes, op: int) -> NamedKeyspace:
+        """The keyspace at the address that starts a record's user field. Raises one of NOT_ACTIVE."""
+        found = self._active.get(user[:_ADDRESS_BYTES])
+        if found is not None:
+            return found
+        keyspace_id, epoch = ADDRESS.unpack_from(user)
+        found = self.by_id.get(keyspace_id)
+        if found is None or epoch not in (keyspaces.ANY_EPOCH, found.replica.entry.epoch):
+            raise ApiError(errors.NO_KEYSPACE)
+        if epoch != keyspaces.ANY_EPOCH and op != Op.ACCESS:
+            assert found.replica.rejection is not None
+            raise ApiError(found.replica.rejection)
+        return found
+
+    def execute(self, user: bytes, op: int, body: bytes) -> bytes:
+        """Executes a record with the flag IN_KEYSPACE. Raises ApiError."""
+        keyspace = self.find(user, op)
+        self.touched[keyspace] = self._dirty[keyspace] = None
+        self.uncommitted_requests += 1
+        return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
+
+    def create(self, body: bytes) -> bytes:
+        """CreateRequest to Description."""
+        request = CreateRequest.FromString(body)
+        if not keyspaces.is_name(request.name):
+            raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: {keyspaces.NAME_RULE}"))
+        catalog.check_settings(request.settings)
+        require(request.nonce < 1 << 31 and (request.lineage or request.importing), "invalid nonce or lineage")
+        copies = self._by_name.get(request.name, [])
+        is_retry = any(one.id >> 32 == request.nonce for one in copies)
+        if is_retry or any(self.serving(request.name) if request.importing else copies):
+            raise ApiError(errors.KEYSPACE_EXISTS)
+        number = int.from_bytes(self._database.get(CREATED) or b"") + 1
+        require(
+            len(self.by_id) < MAX_KEYSPACES and number < 1 << 32, f"a cluster has at most {MAX_KEYSPACES} keyspaces"
+        )
+        if (status := alarms.Alarms((), self.default.alarms).refusal(grows=True)) is not None:
+            raise ApiError(status)
+
+        entry = CatalogEntry(
+            id=request.nonce << 32 | number,
+            name=request.name,
+            lineage=request.lineage,
+            version=1,
+            settings=request.settings,
+        )
+        entry.state, entry.epoch = (catalog.IMPORTING, 0) if request.importing else (catalog.ACTIVE, 1)
+        self.cluster.need_format(KEYSPACES_FORMAT)
+        self._database.pending.update({CREATED: number.to_bytes(4), row_of(entry.id): LIVE})
+        keyspace = NamedKeyspace(self, entry.id, entry)
+        self._add(keyspace)
+        self._dirty[keyspace] = None
+        return keyspace.replica.describe(b"", keyspace.usage())
+
+    def retire_all(self) -> None:
+        """After --force-new-cluster."""
+        for keyspace in self.by_id.values():
+            self._dirty[keyspace] = None
+            keyspace.retire()
+
+    def page(self, body: bytes, free_bytes: int) -> bytes:
+        """ListRequest to Catalog."""
+        request = ListRequest.FromString(body)
+        response = Catalog(digest=self._digest, free_bytes=free_bytes)
+        if not request.HasField("known_digest") or request.known_digest != self._digest:
+            ids = self._ids
+            if request.names:
+                ids = SortedList({one.id for name in request.names for one in self._by_name.get(name, ())})
+            page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
+            response.more = len(page) > PAGE_ENTRIES
+            for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
+                if request.usage:
+                    response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
+                else:
+                    response.keyspaces.add(entry=keyspace.replica.entry)
+        return self.default.store.header() + response.SerializeToString()
+
+    # the catalog
+
+    def serving(self, name: str) -> Iterator[NamedKeyspace]:
+        """The copy of this name that is active or frozen, if any."""
+        return (
+            one for one in self._by_name.get(name, ()) if one.replica.entry.state in (catalog.ACTIVE, catalog.FROZEN)
+        )
+
+    def index(self, keyspace: NamedKeyspace) -> None:
+        """Updates everything that is derived from a keyspace's entry."""
+        self._unindex(keyspace)
+        entry = keyspace.replica.entry
+        keyspace.address = ADDRESS.pack(entry.id, entry.epoch)
+        keyspace.quota_bytes = entry.settings.quota_bytes
+        identity = b"%d %d %d %d" % (entry.id, entry.version, entry.state, entry.epoch)
+        keyspace.digest = int.from_bytes(blake2b(identity, digest_size=8).digest())
+        self._digest ^= keyspace.digest
+        if entry.state == catalog.ACTIVE:
+            self._active[keyspace.address] = keyspace
+
+    def remove(self, keyspace: NamedKeyspace) -> None:
+        """Takes a keyspace out of the catalog. Its rows are purged in the background."""
+        self._unindex(keyspace)
+        del self.by_id[keyspace.id], self._dirty[keyspace], self.touched[keyspace]
+        self._ids.remove(keyspace.id)
+        self._by_name[keyspace.name].remove(keyspace)
+        if not self._by_name[keyspace.name]:
+            del self._by_name[keyspace.name]
+        self.caches.forget(keyspace.store.keyspace.current)
+        self._database.pending[row_of(keyspace.id)] = PURGING
+
+    def _add(self, keyspace: NamedKeyspace) -> None:
+        self.by_id[keyspace.id] = keyspace
+        self._ids.add(keyspace.id)
+        self._by_name.setdefault(keyspace.name, []).append(keyspace)
+        self.index(keyspace)
+
+    def _unindex(self, keyspace: NamedKeyspace) -> None:
+        self._active.pop(keyspace.address, None)
+        self._digest ^= keyspace.digest
+        self.changed[keyspace] = None
+
+    # commits
+
+    def before_commit(self) -> None:
+        """Adds all uncommitted rows to the default keyspace's batch."""
+        for keyspace in self._dirty:
+            keyspace.store.database.pending.update(keyspace.lessor.drain_rows())
+            keyspace.store.before_commit()
+
+    def after_commit(self) -> None:
+        """That batch is written."""
+        for keyspace in self._dirty:
+            keyspace.store.after_commit()
+        self._dirty.clear()
+        self.uncommitted_requests = 0

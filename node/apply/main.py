@@ -1,0 +1,56 @@
+"""The entry point of the apply process: opens its links and runs the event loop."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from functools import partial
+
+from kvorum.node.apply.host.host import ProcessHost, Stopped
+from kvorum.node.apply.mvcc.errors import damage_behind, describe
+from kvorum.node.apply.process import Apply
+from kvorum.node.links.frames import (
+    Process,
+)
+from kvorum.node.links.link_zmq import BlockingReader, Links
+from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
+from kvorum.node.processes.start_gate import confirm_store
+from kvorum.runtime import malloc
+from kvorum.telemetry.log import Logger
+
+
+def main(child: ChildContext) -> None:
+    """Runs the apply process until the supervisor stops it."""
+    try:
+        _run(child)
+    except Exception as error:
+        damage = damage_behind(error)
+        if damage is not None:
+            child.lifeline.give_up(f"{child.config.db_path}: {describe(damage)}")
+        raise
+
+
+def _run(child: ChildContext) -> None:
+    malloc.keep_large_buffers()
+    sys.setswitchinterval(THREAD_SWITCH_S)
+    logger = Logger.open(child.config.log)
+    fronts = [Process.FRONT + i for i in range(child.config.front_workers)]
+    links = Links(child.run_dir, Process.APPLY, [Process.RAFT, Process.WATCH, *fronts])
+    try:
+        config = child.config
+        host = ProcessHost(
+            config.db_path, config.snap_path, child.lifeline, logger, partial(confirm_store, child), child.run_dir
+        )
+        apply = Apply(child, links, logger, host)
+    except Stopped:
+        links.close()
+        return
+    gc.freeze()
+    gc.disable()
+    child.lifeline.ready()
+    apply.start()
+    reader = BlockingReader(links, child.lifeline)
+    while (arrivals := reader.wait(apply.patience_s())) is not None:
+        apply.turn(arrivals)
+    links.close()
+    apply.close()

@@ -1,0 +1,100 @@
+"""A named keyspace's part of the database: the default keyspace's tables behind a prefix."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+from typing import Final, cast
+
+from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
+from kvorum.node.apply.mvcc.iterators import Seeker, overlay
+
+TABLE: Final = b"K"
+"""Rows: TABLE + 8 bytes of ID + the keyspace's row."""
+
+_PREFIX_BYTES: Final = 9
+_UNPREFIXED: Final = itemgetter(slice(_PREFIX_BYTES, None))
+
+
+def prefix_of(keyspace_id: int) -> bytes:
+    """The prefix of a keyspace's rows."""
+    return TABLE + keyspace_id.to_bytes(8)
+
+
+class PrefixedDatabase(Database):
+    """The rows of one keyspace, with a pending batch and a revision of its own. Files belong to `root`."""
+
+    def __init__(self, root: Database, keyspace_id: int) -> None:
+        self._root = root
+        self._prefix = prefix_of(keyspace_id)
+        self.pending = {}
+        self.before_deletes = []
+        self.position = self._load_position()
+        self.format = KEYSPACES_FORMAT
+
+    def get(self, row: bytes) -> bytes | None:
+        return self.pending[row] if row in self.pending else self._root.get(self._prefix + row)
+
+    def get_many(self, rows: list[bytes]) -> list[bytes | None]:
+        values = self._root.get_many(list(map(self._prefix.__add__, rows)))
+        return list(map(self.pending.get, rows, values)) if self.pending else values
+
+    def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
+        if any(start <= row < end for row in self.pending):
+            return map(itemgetter(1), self.scan(start, end))
+        return self._root.scan_values(self._prefix + start, self._prefix + end)
+
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        rows = _unprefixed(self._root.scan_back(self._prefix + start, self._prefix + end))
+        changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
+        return overlay(rows, changed, back=True) if changed else rows
+
+    def committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return _unprefixed(self._root.committed(self._prefix + start, self._prefix + end))
+
+    def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
+        return map(_UNPREFIXED, self._root.keys(self._prefix + start, self._prefix + end))
+
+    def seeker(self) -> Seeker:
+        return cast(Seeker, _PrefixedSeeker(self._root.seeker(), self._prefix))
+
+    def missing(self, row: bytes) -> Exception:
+        return self._root.missing(self._prefix + row)
+
+    def copy_pending(self) -> None:
+        """Adds the pending rows to the root's batch. They stay pending here, because that commit may fail."""
+        self._root.pending.update(zip(map(self._prefix.__add__, self.pending), self.pending.values(), strict=True))
+
+    def flush(self) -> Cursor:
+        return self._root.flush()
+
+    def _write(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        prefix = self._prefix
+        self._root.write_unbatched([(prefix + row, value) for row, value in rows])
+
+
+class _PrefixedSeeker:
+    """A Seeker that is invalid outside the prefix."""
+
+    __slots__ = ("_prefix", "_rows", "next", "prev", "value")
+
+    def __init__(self, rows: Seeker, prefix: bytes) -> None:
+        self._rows = rows
+        self._prefix = prefix
+        self.next, self.prev, self.value = rows.next, rows.prev, rows.value
+
+    def seek(self, row: bytes) -> None:
+        self._rows.seek(self._prefix + row)
+
+    def seek_for_prev(self, row: bytes) -> None:
+        self._rows.seek_for_prev(self._prefix + row)
+
+    def valid(self) -> bool:
+        return self._rows.valid() and self._rows.key().startswith(self._prefix)
+
+    def key(self) -> bytes:
+        return cast(bytes, self._rows.key()[_PREFIX_BYTES:])
+
+
+def _unprefixed(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    return ((row[_PREFIX_BYTES:], value) for row, value in rows)

@@ -1,0 +1,59 @@
+"""Short reads about one keyspace's leases, users and roles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import Message
+
+from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
+from kvorum.node.links.requests import ACCESS, Op
+from kvorum.pb.rpc_pb2 import (
+    AuthRoleGetRequest,
+    AuthStatusResponse,
+    AuthUserGetRequest,
+    LeaseLeasesResponse,
+    LeaseStatus,
+)
+
+Query = Callable[[KeyspaceMachine, bytes], bytes]
+"""Takes the body of an authorized request, and returns the reply. Raises ApiError and DecodeError."""
+
+
+def _with_header(query: Callable[[KeyspaceMachine, bytes], Message]) -> Query:
+    return lambda keyspace, body: keyspace.store.header() + query(keyspace, body).SerializeToString()
+
+
+def _leases(keyspace: KeyspaceMachine, _body: bytes) -> Message:
+    """The IDs of all leases known to this member (L18)."""
+    return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in keyspace.lessor.leases()])
+
+
+def _auth_status(keyspace: KeyspaceMachine, _body: bytes) -> Message:
+    return AuthStatusResponse(enabled=keyspace.users.enabled, authRevision=keyspace.users.revision)
+
+
+def _user(keyspace: KeyspaceMachine, body: bytes) -> Message:
+    return keyspace.users.roles_of(AuthUserGetRequest.FromString(body).name)
+
+
+def _role(keyspace: KeyspaceMachine, body: bytes) -> Message:
+    return keyspace.users.permissions_of(AuthRoleGetRequest.FromString(body).role)
+
+
+def _password(keyspace: KeyspaceMachine, body: bytes) -> bytes:
+    return keyspace.users.revision.to_bytes(8, "little") + keyspace.users.password_hash(body.decode())
+
+
+QUERIES: Final[dict[int, Query]] = {
+    Op.LEASE_LEASES: _with_header(_leases),
+    Op.AUTH_STATUS: _with_header(_auth_status),
+    Op.USER_GET: _with_header(_user),
+    Op.USER_LIST: _with_header(lambda keyspace, _body: keyspace.users.names()),
+    Op.ROLE_GET: _with_header(_role),
+    Op.ROLE_LIST: _with_header(lambda keyspace, _body: keyspace.users.role_names()),
+    Op.PASSWORD: _password,
+    Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access),
+    **{op: lambda _keyspace, _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},
+}

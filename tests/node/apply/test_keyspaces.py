@@ -1,0 +1,322 @@
+"""Named keyspaces in the apply process: isolation, storage, quotas, leases, imports, backups and deletion."""
+
+import gc
+import random
+import weakref
+from contextlib import closing
+
+import pytest
+
+from kvorum import errors
+from kvorum.errors import ApiError
+from kvorum.node.apply.machine import named
+from kvorum.node.apply.mvcc.current import CachePool
+from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.apply.snapshots.etcd_export import buckets, write_store
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
+from kvorum.node.backup.reader import BackupDatabase
+from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind, Process, pack, unpack
+from kvorum.node.links.requests import ADDRESS, MORE, OWN, Op, pack_batch, pack_read, pack_record
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.internal_pb2 import Login
+from kvorum.pb.operator_pb2 import (
+    Attempt,
+    Catalog,
+    CatalogEntry,
+    ChangeRequest,
+    Changes,
+    CreateRequest,
+    Description,
+    ListRequest,
+    ReplicateRequest,
+    Row,
+)
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, OPS, MachineUnderTest, normal
+from tests.node.apply.machine.test_replica import random_request
+from tests.node.apply.turns import ApplyUnderTest
+
+ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
+
+
+class Member:
+    """A single-member cluster on a simulated clock. An address selects the keyspace; the default one's is empty."""
+
+    def __init__(self, path):
+        self.path, self.time, self.nonce, self.term = path, 100.0, 0, 2
+        self.shell = ApplyUnderTest(path, now=lambda: self.time)
+        self.shell.lead()
+
+    @property
+    def machine(self):
+        return self.shell.apply._machine
+
+    def restart(self):
+        sent = self.shell.sent_entries
+        self.shell.close()
+        self.shell = ApplyUnderTest(self.path, now=lambda: self.time)
+        self.shell.sent_entries = sent
+        self.elect()
+
+    def elect(self, leader=MEMBER):
+        self.term += 1
+        entry = self.shell.entries(normal(term=self.term))
+        self.shell.tell(Kind.LEADERSHIP, LEADERSHIP.pack(self.term, leader, 0, leader == MEMBER), entry)
+
+    def wait(self, seconds):
+        """Commits apply's own proposals."""
+        for _ in range(round(seconds / 0.05)):
+            self.time += 0.05
+            proposed = self.shell.links.take(Process.RAFT, Kind.PROPOSALS)
+            self.shell.turn(*(self.shell.entries(normal(data[HEADER_BYTES:], term=self.term)) for data in proposed))
+
+    def _response(self, frame):
+        self.shell.turn(frame)
+        for _ in range(1000):
+            for _, code, body in self.shell.answered():
+                if not code:
+                    return body
+                if not code & MORE:
+                    return errors.Status(code, body.decode())
+            self.wait(0.05)
+        raise AssertionError("no response")
+
+    def outcome(self, address, request, user=OWN):
+        record = pack_record(OPS[type(request)], request.SerializeToString(), user, address)
+        return self._response(
+            self.shell.entries(normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, [record]), term=self.term))
+        )
+
+    def write(self, address, request):
+        if isinstance(outcome := self.outcome(address, request), errors.Status):
+            raise ApiError(outcome)
+        return outcome
+
+    def read(self, address, op, request=b"", user=OWN):
+        body = request if isinstance(request, bytes) else request.SerializeToString()
+        return self._response(unpack(pack(FRONT, Kind.READS, 0, pack_read(op, 1, body, 0, user, address))))
+
+    def create(self, name, **fields):
+        self.nonce += 1
+        entry = Description.FromString(
+            self.write(b"", CreateRequest(name=name, nonce=self.nonce, lineage=1, **fields))
+        ).entry
+        return ADDRESS.pack(entry.id, 1)
+
+    def describe(self, address):
+        return Description.FromString(self.read(address[:8] + bytes(8), Op.DESCRIBE))
+
+    def operate(self, address, message_type, **fields):
+        entry = self.describe(address).entry
+        self.write(address[:8] + bytes(8), message_type(id=entry.id, version=entry.version, **fields))
+
+    def change(self, address, action, **fields):
+        self.operate(address, ChangeRequest, action=action, **fields)
+
+    def send(self, address, **changes):
+        self.operate(address, ReplicateRequest, data=Changes(**changes).SerializeToString())
+
+    def contents(self, address):
+        return [self.read(address, Op.RANGE, ALL), self.read(address, Op.HASH_KV)]
+
+    def fill(self, *addresses, seed=1):
+        rng = random.Random(seed)
+        for number in range(150):
+            request = rpc.CompactionRequest(revision=20, physical=True) if number == 100 else random_request(rng)
+            assert len({self.outcome(address, request) for address in addresses}) == 1
+
+
+@pytest.fixture
+def member(tmp_path):
+    member = Member(tmp_path)
+    yield member
+    member.shell.close()
+
+
+def test_a_keyspace_responds_like_the_default_one_beside_neighbours_with_the_same_keys(member):
+    member.machine.named.caches = CachePool(30_000)
+    before, ours, after = (member.create(name) for name in "abc")
+    member.fill(before, after, seed=2)
+    member.fill(b"", ours)
+    for _ in range(2):
+        for revision in range(15, member.machine.store.revision + 2, 3):
+            for order in ("ASCEND", "DESCEND"):
+                request = rpc.RangeRequest(key=b"0", range_end=b"\0", revision=revision, sort_order=order, limit=4)
+                assert member.read(ours, Op.RANGE, request) == member.read(b"", Op.RANGE, request)
+        assert member.contents(ours) == member.contents(b"") != member.contents(before)
+        member.restart()
+
+
+def test_a_failed_commit_loses_nothing(member, monkeypatch):
+    ours = member.create("a")
+    member.write(ours, rpc.PutRequest(key=b"k", value=b"v" * 2000))
+    before = member.read(ours, Op.RANGE, ALL)
+    with monkeypatch.context() as patch:
+        patch.setattr(Database, "_write", lambda *_: (_ for _ in ()).throw(Exception("No space left on device")))
+        with pytest.raises(Exception, match="No space"):
+            member.machine.commit()
+    assert member.read(ours, Op.RANGE, ALL) == before
+    member.restart()
+    assert member.describe(ours).keys == 1
+
+
+def test_a_wrong_epoch_or_state_is_not_applied(member):
+    ours = member.create("a")
+    for address in (ours[:8] + (2).to_bytes(8, "little"), ADDRESS.pack(5, 1), ADDRESS.pack(0, 0)):
+        assert (
+            member.outcome(address, rpc.PutRequest(key=b"k"))
+            == member.read(address, Op.RANGE, ALL)
+            == errors.NO_KEYSPACE
+        )
+    assert (
+        member.outcome(ours, CreateRequest(name="b", lineage=1)) == member.read(ours, Op.HASH) == errors.NOT_IN_KEYSPACE
+    )
+    member.change(ours, "FREEZE", attempt=Attempt(id=1))
+    assert member.outcome(ours, rpc.PutRequest(key=b"k")) == member.read(ours, Op.HASH_KV) == errors.IS_FROZEN
+    assert member.describe(ours).header.revision == member.machine.store.revision == 1
+
+
+def test_tokens_are_bound_to_keyspace_and_epoch(member):
+    ours, other = member.create("a"), member.create("b")
+    for address in (b"", ours, other):
+        member.write(address, rpc.AuthUserAddRequest(name="root", hashedPassword="aA=="))
+        member.write(address, rpc.AuthUserGrantRoleRequest(user="root", role="root"))
+        member.write(address, rpc.AuthEnableRequest())
+    token = rpc.AuthenticateResponse.FromString(
+        member.write(ours, Login(name="root", hash=b"h", prefix="p"))
+    ).token.encode()
+    assert member.read(ours, Op.TOKEN, token).endswith(b"root")
+    assert (
+        member.read(ours, Op.RANGE, ALL, b"")
+        == member.outcome(ours, rpc.PutRequest(key=b"k"), b"")
+        == errors.USER_EMPTY
+    )
+    member.change(ours, "RETIRE")
+    member.change(ours, "FORCE", epoch=2, bump_revision=1)
+    for address in (b"", other, ours[:8] + (2).to_bytes(8, "little")):
+        assert member.read(address, Op.TOKEN, token) == errors.INVALID_AUTH_TOKEN
+
+
+def test_a_quota_stops_one_keyspace_and_a_full_disk_all(member):
+    small, other = member.create("a", settings={"quota_bytes": 50_000}), member.create("b")
+    put = rpc.PutRequest(key=b"k", value=bytes(40_000))
+    member.write(small, put)
+    member.wait(0.1)
+    assert member.outcome(small, put) == errors.NO_SPACE
+    member.write(b"", put)
+    member.write(b"", rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=MEMBER))
+    member.write(other, put)
+    for _ in range(2):
+        member.write(small, rpc.DeleteRangeRequest(key=b"k"))
+    member.write(small, rpc.CompactionRequest(revision=3, physical=True))
+    member.write(small, rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE", memberID=MEMBER))
+    member.wait(0.1)
+    member.write(small, rpc.PutRequest(key=b"k"))
+    member.shell.apply._host.free_bytes = lambda: 0
+    member.wait(1)
+    assert member.outcome(other, put) == member.outcome(b"", CreateRequest(name="c", lineage=1)) == errors.NO_SPACE
+
+
+def test_leases_expire_per_keyspace_and_restart_with_a_new_leader(member):
+    spaces = renewed, _, frozen = [member.create(name) for name in "abc"]
+    for address in spaces:
+        member.write(address, rpc.LeaseGrantRequest(ID=1, TTL=5))
+
+    def alive_after(seconds):
+        member.wait(seconds)
+        return [member.describe(address).lease_count for address in spaces]
+
+    member.change(frozen, "FREEZE", attempt=Attempt(id=1))
+    assert alive_after(4.9) == [1, 1, 1]
+    member.read(renewed, Op.LEASE_KEEP_ALIVE, rpc.LeaseKeepAliveRequest(ID=1))
+    assert alive_after(1) == [1, 0, 1]
+    member.elect(leader=MEMBER + 1)
+    assert alive_after(10) == [1, 0, 1]
+    member.restart()
+    member.change(frozen, "THAW", attempt=Attempt(id=1))
+    assert alive_after(5) == [1, 0, 1]
+    assert alive_after(2) == [0, 0, 0]
+
+
+def test_auto_compaction_follows_each_keyspace_s_retention(member):
+    spaces = [member.create("a", settings={"retention_seconds": 5}), member.create("b")]
+    for address in spaces * 3:
+        member.write(address, rpc.PutRequest(key=b"k"))
+    member.wait(15)
+    assert [member.describe(address).compact_revision for address in spaces] == [4, -1]
+
+
+def test_deletion_frees_rows_and_memory_and_the_name(member):
+    ours, other = member.create("a"), member.create("b")
+    member.fill(ours, other, b"")
+    assert member.outcome(b"", CreateRequest(name="a", lineage=1)) == errors.KEYSPACE_EXISTS
+    store = weakref.ref(member.machine.named.find(ours, 0).store)
+    gc.disable()
+    try:
+        member.change(ours, "DELETE")
+        assert store() is None
+    finally:
+        gc.enable()
+    member.restart()
+    member.wait(1)
+    assert not [row for row in member.machine.store.database.keys(b"", b"\xff") if row[1:9] == ours[7::-1]]
+    assert member.contents(other) == member.contents(b"")
+    assert member.create("a") != ours and member.read(ours, Op.RANGE, ALL) == errors.NO_KEYSPACE
+
+
+def test_an_import_gives_the_same_hash(member):
+    member.fill(b"")
+    expected = member.contents(b"")
+    rows = [Row(key=key, value=value) for key, value in dict(buckets(member.machine.store.database))[b"key"]]
+    ours = member.create("a", importing=True)
+    member.send(ours, rows=rows[:30])
+    leases = [rpc.LeaseGrantRequest(ID=lease, TTL=ttl) for lease, ttl in member.machine.lessor.ttls().items()]
+    finish = {"revision": member.machine.store.revision, "compact_revision": 20, "lease_count": len(leases)}
+    for bad, text in (([rows[0]], "not in order"), ([Row(key=rows[30].key, value=b"\n\1k\x10\0")], "damaged")):
+        with pytest.raises(ApiError, match=text):
+            member.send(ours, rows=bad, after_row=rows[29].key)
+    with pytest.raises(ApiError, match="do not continue"):
+        member.send(ours, rows=rows[40:], after_row=rows[39].key)
+    with pytest.raises(ApiError, match="incomplete"):
+        member.change(ours, "FINISH_IMPORT", **finish)
+    member.send(ours, rows=rows[30:], after_row=rows[29].key, leases=leases)
+    member.change(ours, "FINISH_IMPORT", **finish)
+    assert member.contents(ours) == expected
+    member.fill(ours, b"", seed=3)
+
+
+def test_a_cluster_s_snapshot_restores_every_keyspace_as_retired(member, tmp_path):
+    ours = member.create("a", settings={"quota_bytes": 10**9})
+    member.create("unfinished", importing=True)
+    member.fill(ours)
+    member.contents(ours)
+    original = member.machine.named.find(ours, 0)
+
+    def data(database):
+        return [row for table in b"kcvla" for row in database.table(bytes((table,)))]
+
+    for keyspace_id in (0, original.id):
+        path = tmp_path / str(keyspace_id)
+        with path.with_suffix(".db").open("w+b") as file, closing(Database(str(path))) as database:
+            write_store(file, member.machine.store.database, keyspace_id)
+            file.flush()
+            EtcdImport(BackupDatabase(file.fileno()), database).run(0, [], Cursor(1, 0, 1))
+        with closing(MachineUnderTest(path)) as restored:
+            (copy,) = [restored.machine] if keyspace_id else restored.machine.named.by_id.values()
+            assert data(copy.store.database) == data(original.store.database)
+            assert copy.replica.entry.state == (CatalogEntry.ACTIVE if keyspace_id else CatalogEntry.RETIRED)
+            assert restored.database.format == (3 if keyspace_id else 5)
+
+
+def test_the_catalog_is_listed_in_pages_until_it_changes(member, monkeypatch):
+    monkeypatch.setattr(named, "PAGE_ENTRIES", 2)
+    first, _, _ = (member.create(name) for name in "abc")
+
+    def listed(**fields):
+        page = Catalog.FromString(member.read(b"", Op.KEYSPACE_LIST, ListRequest(**fields)))
+        return page, "".join(one.entry.name for one in page.keyspaces)
+
+    page, names = listed()
+    assert (names, page.more, listed(after_id=page.keyspaces[1].entry.id)[1]) == ("ab", True, "c")
+    assert listed(known_digest=page.digest)[1] == ""
+    member.change(first, "RETIRE")
+    assert listed(known_digest=page.digest, names=["c", "x"], usage=True)[1] == "c"
