@@ -14,6 +14,7 @@ from kvorum.node import membership
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.host.quota import is_disk_full, shortage
+from kvorum.node.apply.keyspaces.metrics import KeyspaceMetrics
 from kvorum.node.apply.keyspaces.upkeep import KeyspaceUpkeep
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine import alarms, lessor
@@ -206,6 +207,7 @@ class Apply:
         self._upkeep = KeyspaceUpkeep(
             self._named, self._leadership, self._own, self._metrics, new_compactor, links, host.now, logger
         )
+        self._keyspace_metrics = KeyspaceMetrics(self._named.by_id)
         self._feeds = self._upkeep.feeds
         self._reclaimer = Reclaimer(store, host, logger, self._upkeep)
         self._more_tasks = False
@@ -391,6 +393,7 @@ class Apply:
             self._backups.ask(frame.sender, *BACKUP_ASK.unpack_from(data, HEADER_BYTES))
         elif kind == Kind.STATE_ASK:
             state = state_of(self._child, self._machine, self._reads, self._metrics, self._times, self._health)
+            state["metrics"] |= self._keyspace_metrics.snapshot(now)
             self._links.send_control(frame.sender, Kind.STATE, answer(frame, state))
         elif kind == Kind.LEADING:
             term, valid_until = LEADING.unpack_from(data, HEADER_BYTES)

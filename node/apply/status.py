@@ -73,7 +73,7 @@ def keyspace_report(entry: CatalogEntry, revision: int) -> dict[str, Any]:
 
 def keyspace_metrics(report: dict[str, Any]) -> MetricValues:
     """The metrics of a `keyspace_report`."""
-    states = map(str.lower, CatalogEntry.State.keys())
+    states = ("active", "replica", "frozen", "retired")
     return {
         "kvorum_keyspace_state": [[[state], int(state == report["state"])] for state in states],
         "kvorum_keyspace_epoch": report["epoch"],

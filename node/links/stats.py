@@ -207,12 +207,20 @@ _APPLY: Final = (
     _gauge("etcd_debugging_auth_revision", "Revision of the auth store (RBAC users, roles and permissions)."),
     _gauge("etcd_debugging_server_alarms", "1 for each active alarm (NOSPACE, CORRUPT).", "server_id", "alarm_type"),
     _gauge("kvorum_store_failing", "1 while the store is corrupt or rejects writes."),
-    _gauge("kvorum_keyspace_state", "1 for the keyspace's state (active, replica, frozen, retired), else 0.", "state"),
-    _gauge("kvorum_keyspace_epoch", "Epoch of the keyspace, which rises with each promotion."),
+    _gauge("kvorum_keyspace_state", "1 for the default keyspace's state (active, replica, frozen, retired).", "state"),
+    _gauge("kvorum_keyspace_epoch", "Epoch of the default keyspace, which rises with each promotion."),
     _gauge("kvorum_replica_lag_revisions", "Revisions by which a replica trails the source's last reported revision."),
     _gauge("kvorum_replica_caught_up_timestamp_seconds", "Unix time up to which a replica has all writes; 0 if none."),
     _gauge("kvorum_replica_verified_timestamp_seconds", "Unix time of a replica's last matching HashKV; 0 if none."),
     _gauge("kvorum_replica_failed", "1 if replication has stopped and the replica must be seeded again."),
+    _gauge("kvorum_keyspaces", "Named keyspaces in each state.", "state"),
+    _gauge("kvorum_keyspaces_caught_up_timestamp_seconds", "Unix time up to which all named replicas have all writes."),
+    _gauge("kvorum_keyspace_used_bytes", "Size of a named keyspace, to which its quota applies.", "keyspace", "state"),
+    _gauge("kvorum_keyspace_quota_bytes", "Quota of a named keyspace; 0 if it has none.", "keyspace", "state"),
+    _gauge("kvorum_keyspace_keys", "Live keys in a named keyspace.", "keyspace", "state"),
+    _gauge("kvorum_keyspace_no_space", "1 while a named keyspace has a NOSPACE alarm.", "keyspace", "state"),
+    _counter("kvorum_keyspace_writes_total", "Writes applied in a named keyspace.", "keyspace", "state"),
+    _counter("kvorum_keyspace_reads_total", "Reads of a named keyspace served by this member.", "keyspace", "state"),
 )
 
 _WATCH: Final = (

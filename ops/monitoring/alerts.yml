@@ -144,6 +144,31 @@ groups:
           summary: '{{ $labels.cluster }}: frozen by an unfinished cutover'
           description: Run `kvorumctl replica cutover` again to finish it, or `kvorumctl replica abort`.
 
+      - alert: KvorumKeyspaceFull
+        expr: max by (cluster, keyspace) (kvorum_keyspace_no_space{job="etcd", state!="retired"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }}: keyspace {{ $labels.keyspace }} has exceeded its quota'
+          description: Compact it or raise its quota with `kvorumctl keyspace update`, then disarm its alarm.
+
+      - alert: KvorumKeyspaceFrozen
+        expr: max by (cluster) (kvorum_keyspaces{job="etcd", state="frozen"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }}: a keyspace is frozen by an unfinished move'
+          description: Find it with `kvorumctl keyspace list`, and run the move again.
+
+      - alert: KvorumKeyspaceReplicaLag
+        expr: >-
+          time() - max by (cluster) (kvorum_keyspaces_caught_up_timestamp_seconds{job="etcd"}
+          and on (cluster, instance) kvorum_keyspaces{job="etcd", state="replica"} > 0) > 120
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the replica of a keyspace is more than 2 minutes behind its source'
+          description: Find it with `kvorumctl keyspace list`, and check that its replicator runs.
+
       - alert: KvorumProxyCutOff
         expr: kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy"} == 0
         for: 1m

@@ -192,6 +192,30 @@ CASES = (
         "c: frozen by an unfinished cutover",
     ),
     Case(
+        "KvorumKeyspaceFull",
+        {'kvorum_keyspace_no_space{job="etcd",cluster="c",instance="a",keyspace="k",state="active"}': "0x4 1x4"},
+        *(4, 5),
+        {"cluster": "c", "keyspace": "k"},
+        "c: keyspace k has exceeded its quota",
+    ),
+    Case(
+        "KvorumKeyspaceFrozen",
+        {'kvorum_keyspaces{job="etcd",cluster="c",instance="a",state="frozen"}': "0x4 1x4"},
+        *(6, 7),
+        {"cluster": "c"},
+        "c: a keyspace is frozen by an unfinished move",
+    ),
+    Case(
+        "KvorumKeyspaceReplicaLag",
+        {
+            'kvorum_keyspaces{job="etcd",cluster="c",instance="a",state="replica"}': "1x9",
+            'kvorum_keyspaces_caught_up_timestamp_seconds{job="etcd",cluster="c",instance="a"}': "0x9",
+        },
+        *(5, 7),
+        {"cluster": "c"},
+        "c: the replica of a keyspace is more than 2 minutes behind its source",
+    ),
+    Case(
         "KvorumProxyCutOff",
         {'kvorum_grpc_proxy_endpoint_serving{job="kvorum-proxy",cluster="c",instance="a"}': "2 1 0x9"},
         *(2, 3),

@@ -9,7 +9,7 @@ const KEYS = [
   ["leases", "Leases"],
 ];
 const PAGES = {
-  member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"]],
+  member: [["cluster", "Cluster"], ...KEYS, ["users", "Users"], ["catalog", "Keyspaces"]],
   proxy: [["use", "Proxy"], ...KEYS, ["users", "Users"]],
   tenants: [["use", "Usage"], ...KEYS], // tenants cannot manage users
 }[document.documentElement.dataset.served];

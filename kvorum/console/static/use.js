@@ -3,6 +3,7 @@
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { fill, h } from "/console/dom.js";
+import { gauge, table } from "/console/tables.js";
 
 const EVERY_MS = 5000;
 const FIRST_MS = 1000; // a rate needs two samples
@@ -69,12 +70,6 @@ function ofTenant({ watches, keys, bytes, leases, limits, refused }, requests, w
   ];
 }
 
-function gauge(name, used, most) {
-  const part = most ? used / most : 1;
-  const text = `${Math.round(100 * part)} %`;
-  return h("meter", { min: 0, max: 1, low: 0.8, high: 0.95, optimum: 0, value: part, title: text, "aria-label": `${name}: ${text} of the limit` });
-}
-
 function ofProxy(use, requests) {
   const line = (name, ...value) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "number" }, value));
   const reads = use.cache_hits + use.cache_misses;
@@ -90,12 +85,4 @@ function ofProxy(use, requests) {
     ),
     h("p", { className: "empty" }, "Open a member's console to see the leader and member health."),
   ];
-}
-
-function table(heads, ...lines) {
-  return h(
-    "div",
-    { className: "scroll narrow" },
-    h("table", {}, h("thead", {}, h("tr", {}, heads.map((one) => h("th", { scope: "col" }, one)))), h("tbody", {}, lines)),
-  );
 }

@@ -16,7 +16,8 @@ Admit = Callable[[str, Callable[[], None], Callable[[int, str], None]], None]
 class Console:
     """The HTTP handler for /console."""
 
-    def __init__(self, cluster: ClusterView, admit: Admit) -> None:
+    def __init__(self, cluster: ClusterView, admit: Admit, show_keyspaces: Callable[[Request], None]) -> None:
+        self._show_keyspaces = show_keyspaces
         self._cluster = cluster
         self._admit = admit
 
@@ -26,6 +27,8 @@ class Console:
             return
         if request.path == f"{ROOT}/api/cluster":
             self._show_cluster(request)
+        elif request.path == f"{ROOT}/api/keyspaces":
+            self._show_keyspaces(request)
         else:
             send_file(request, ServerKind.BY_MEMBER)
 

@@ -12,6 +12,7 @@ from kvorum.errors import Code
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
+from kvorum.node.front.console.keyspaces import show_keyspaces
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.http.interfaces import MemberView
@@ -59,6 +60,7 @@ class ConsoleService:
                 member.member_id, self._list_members, self._reporter.report, self, member.calls.now, call_later
             ),
             self._admit,
+            lambda request: show_keyspaces(member, request),
         )
         self.unary: dict[str, GuardedHandler] = {
             REPORT: guarded(member, self._on_report, learner_serves=lambda _message: True)

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
+from kvorum.node.apply.keyspaces import metrics
 from kvorum.node.apply.machine import named
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import Cursor, Database
@@ -320,3 +321,13 @@ def test_the_catalog_is_listed_in_pages_until_it_changes(member, monkeypatch):
     assert listed(known_digest=page.digest)[1] == ""
     member.change(first, "RETIRE")
     assert listed(known_digest=page.digest, names=["c", "x"], usage=True)[1] == "c"
+
+
+def test_metrics_show_only_the_fullest_and_the_busiest(member, monkeypatch):
+    monkeypatch.setattr(metrics, "SELECTED", 1)
+    _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
+    member.write(full, rpc.PutRequest(key=b"k"))
+    member.contents(busy)
+    found = metrics.KeyspaceMetrics(member.machine.named.by_id).snapshot(0)
+    assert found["kvorum_keyspace_keys"] == [[["full", "active"], 1], [["busy", "active"], 0]]
+    assert [["active"], 3] in found["kvorum_keyspaces"]

@@ -26,7 +26,7 @@ def admit(token, allowed, refused):
 
 def got(target, method="GET", headers=None, cluster=None):
     exchange = FakeExchange(method, target, headers)
-    Console(cluster or Cluster(), admit).serve(Request(exchange))
+    Console(cluster or Cluster(), admit, Request.not_found).serve(Request(exchange))
     return exchange
 
 

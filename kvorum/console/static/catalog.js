@@ -1,0 +1,82 @@
+// The Keyspaces page: size, request rate and state of each named keyspace.
+
+import * as api from "/console/api.js";
+import { count, rate, size } from "/console/bytes.js";
+import { fill, h } from "/console/dom.js";
+import { gauge, table } from "/console/tables.js";
+
+const EVERY_MS = 5000;
+const FIRST_MS = 1000; // a rate needs two samples
+const MAX_ROWS = 200;
+
+const ORDERS = {
+  name: (one, other) => one.name.localeCompare(other.name, "en", { numeric: true }),
+  size: (one, other) => other.used_bytes - one.used_bytes,
+  rate: (one, other) => other.writeRate + other.readRate - one.writeRate - one.readRate,
+};
+
+export async function open(main, signal) {
+  let keyspaces = null;
+  const place = h("div", {}, h("p", { className: "notice" }, "Querying the member …"));
+  const filter = h("input", { type: "search", placeholder: "Name, state or alarm", "aria-label": "Filter", oninput: draw });
+  const order = h("select", { "aria-label": "Order", onchange: draw }, Object.keys(ORDERS).map((one) => h("option", { value: one }, `Sort by ${one}`)));
+  main.append(h("h1", {}, "Keyspaces"), h("p", { className: "toolbar" }, filter, order), place);
+
+  function draw() {
+    if (!keyspaces) return;
+    if (!keyspaces.size) {
+      fill(place, h("p", { className: "empty" }, "This cluster has only the default keyspace. Add one with ", h("code", {}, "kvorumctl keyspace create NAME"), "."));
+      return;
+    }
+    const wanted = filter.value.trim().toLowerCase();
+    const found = [...keyspaces.values()].filter((one) => `${one.name} ${one.state} ${one.alarms}`.toLowerCase().includes(wanted));
+    const shown = found.sort(ORDERS[order.value]).slice(0, MAX_ROWS);
+    const list = table(["Name", "State", "Size", "Quota", "Keys", "Revision", "Writes/s", "Reads/s"], shown.map(row));
+    list.classList.remove("narrow");
+    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads are counted on this member only.`));
+  }
+
+  while (!signal.aborted) {
+    const isFirst = !keyspaces;
+    try {
+      if (isFirst || !document.hidden) keyspaces = await load(keyspaces, signal);
+      draw();
+    } catch (error) {
+      if (signal.aborted) return;
+      const isDenied = /permission denied/.test(error.message);
+      fill(place, h("p", { className: isDenied ? "notice" : "alarm" }, isDenied ? "This page requires the root role." : error.message));
+      if (isDenied) return;
+    }
+    await api.pause(isFirst ? FIRST_MS : EVERY_MS, signal);
+  }
+}
+
+/** All keyspaces by ID, with their rates since `before`. */
+async function load(before, signal) {
+  const all = new Map();
+  let page = { more: true, keyspaces: [{ id: "0" }] };
+  while (page.more) {
+    page = await api.get(`keyspaces?after=${page.keyspaces.at(-1).id}`, signal);
+    for (const one of page.keyspaces) {
+      const old = before?.get(one.id);
+      // A restart resets the counters.
+      const [writeRate, readRate] = ["writes", "reads"].map((name) => (old && one[name] >= old[name] ? (one[name] - old[name]) / (page.at - old.at) : null));
+      all.set(one.id, { ...one, at: page.at, writeRate, readRate });
+    }
+  }
+  return all;
+}
+
+function row(one) {
+  const number = (...content) => h("td", { className: "number" }, content);
+  return h(
+    "tr",
+    {},
+    h("th", { scope: "row" }, one.name),
+    h("td", {}, one.state, one.alarms.map((alarm) => h("strong", { className: "problem" }, ` ${alarm}`)), h("small", { className: "id" }, `epoch ${one.epoch}`)),
+    number(size(one.used_bytes)),
+    number(one.quota_bytes ? [size(one.quota_bytes), gauge(one.name, one.used_bytes, one.quota_bytes)] : "none"),
+    [one.keys, one.revision].map((value) => number(count(value))),
+    [one.writeRate, one.readRate].map((value) => number(value === null ? "" : rate(value))),
+  );
+}

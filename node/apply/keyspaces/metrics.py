@@ -1,0 +1,73 @@
+"""Metrics of named keyspaces. Only the fullest and the busiest have series, which bounds the cardinality."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from heapq import nlargest
+from math import inf
+from typing import Final
+
+from kvorum.node.apply.machine.named import NamedKeyspace
+from kvorum.node.links.stats import MetricValues
+from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.rpc_pb2 import AlarmType
+
+SELECTED: Final = 100
+"""Of each kind."""
+
+SELECT_S: Final = 30.0
+"""With more keyspaces, the interval between selections, which take 2 us per keyspace."""
+
+_STATES: Final = {number: name.lower() for name, number in CatalogEntry.State.items()}
+
+_SERIES: Final[dict[str, Callable[[NamedKeyspace], float]]] = {
+    "kvorum_keyspace_used_bytes": lambda one: one.used_bytes,
+    "kvorum_keyspace_quota_bytes": lambda one: one.quota_bytes,
+    "kvorum_keyspace_keys": lambda one: len(one.store.keyspace.current.index),
+    "kvorum_keyspace_no_space": lambda one: int(one.alarms.any_active and bool(one.alarms.active(AlarmType.NOSPACE))),
+    "kvorum_keyspace_writes_total": lambda one: one.writes,
+    "kvorum_keyspace_reads_total": lambda one: one.reads,
+}
+
+
+class KeyspaceMetrics:
+    """`keyspaces` is the live table by ID."""
+
+    def __init__(self, keyspaces: Mapping[int, NamedKeyspace]) -> None:
+        self._keyspaces = keyspaces
+        self._selected: list[int] = []
+        self._selected_at = -inf
+        self._requests: dict[int, int] = {}
+        self._states: Counter[int] = Counter()
+        self._oldest_replica_ms = 0
+
+    def snapshot(self, now: float) -> MetricValues:
+        """All series."""
+        if len(self._keyspaces) <= SELECTED or now >= self._selected_at + SELECT_S:
+            self._selected_at = now
+            self._select()
+        keyspaces = filter(None, map(self._keyspaces.get, self._selected))
+        labelled = {(one.name, _STATES[one.replica.entry.state]): one for one in keyspaces}
+        return {
+            "kvorum_keyspaces": [[[name], self._states[state]] for state, name in _STATES.items()],
+            "kvorum_keyspaces_caught_up_timestamp_seconds": self._oldest_replica_ms / 1000,
+            **{
+                name: [[list(labels), value(one)] for labels, one in labelled.items()]
+                for name, value in _SERIES.items()
+            },
+        }
+
+    def _select(self) -> None:
+        keyspaces = self._keyspaces.values()
+        entries = [one.replica.entry for one in keyspaces]
+        self._states = Counter(entry.state for entry in entries)
+        replicas = (entry.progress.caught_up_ms for entry in entries if entry.state == CatalogEntry.REPLICA)
+        self._oldest_replica_ms = min(replicas, default=0)
+        before, self._requests = self._requests, {one.id: one.writes + one.reads for one in keyspaces}
+        busiest = nlargest(SELECTED, self._requests, key=lambda one: self._requests[one] - before.get(one, 0))
+        self._selected = sorted({*busiest, *(one.id for one in nlargest(SELECTED, keyspaces, key=_fullness))})
+
+
+def _fullness(keyspace: NamedKeyspace) -> tuple[bool, float]:
+    return keyspace.alarms.any_active, keyspace.used_bytes / (keyspace.quota_bytes or 2 << 30)
