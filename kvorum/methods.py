@@ -96,3 +96,4 @@ OPERATOR_HASH_KV: Final = "/kvorum.Operator/HashKV"
 OPERATOR_SNAPSHOT: Final = "/kvorum.Operator/Snapshot"
 OPERATOR_LIST: Final = "/kvorum.Operator/List"
 OPERATOR_CREATE: Final = "/kvorum.Operator/Create"
+IDEMPOTENT.add(OPERATOR_LIST)

@@ -59,14 +59,20 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
         timeout: float | None = DEFAULT_TIMEOUT_S,
         limits: ClientLimits | None = None,
         auto_sync: float | None = None,
+        keyspace: str | None = None,
+        keyspace_user: str | None = None,
+        keyspace_password: str | None = None,
     ) -> None:
         """`endpoints`: `host:port` or URLs, as a list or comma-separated. `token`: an authentication token, instead of
         `user` and `password`. `timeout`: the default for each call in seconds; None waits forever. `limits`: message
         sizes and keep-alive. `auto_sync`: replace the endpoints with the members' client URLs at this interval in
-        seconds. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
-        from kvorum.client.core import Core
+        seconds. `keyspace`: a named keyspace, for operators who connect to members; `keyspace_user` and
+        `keyspace_password` log in inside it.
 
-        self._core: Core = Core(
+        Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
+        from kvorum.client.core import core_of
+
+        self._core: Core = core_of(
             Settings(
                 endpoints,
                 tls=tls,
@@ -76,6 +82,9 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls):
                 timeout_s=timeout,
                 limits=limits,
                 auto_sync_s=auto_sync,
+                keyspace=keyspace,
+                keyspace_user=keyspace_user,
+                keyspace_password=keyspace_password,
             )
         )
         self._renewals: LeaseRenewer | None = None

@@ -88,7 +88,7 @@ class Core:
         loop = asyncio.get_running_loop()
         if self._upstream is None:
             self._loop = loop
-            self._upstream = Upstream(Endpoints(self._settings.endpoints, random.choice), self._dialing, PythonLog())
+            self._upstream = self._new_upstream()
             self._silence = FailureDetector(self._upstream)
             if self._settings.auto_sync_s is not None:
                 from kvorum.client.auto_sync import follow_members
@@ -98,6 +98,9 @@ class Core:
         elif self._loop is not loop:
             raise RuntimeError("this client belongs to another event loop: create one client per loop")
         return self._upstream
+
+    def _new_upstream(self) -> Upstream:
+        return Upstream(Endpoints(self._settings.endpoints, random.choice), self._dialing, PythonLog())
 
     async def close(self) -> None:
         """End all calls and connections. Closing again does nothing."""
@@ -418,6 +421,15 @@ class Core:
             raise self._fault(outcome, False)
         else:
             identity.take(rpc.AuthenticateResponse.FromString(outcome.answer).token)
+
+
+def core_of(settings: Settings) -> Core:
+    """The core for the default or a named keyspace."""
+    if settings.keyspace is None:
+        return Core(settings)
+    from kvorum.client.keyspace import KeyspaceCore
+
+    return KeyspaceCore(settings)
 
 
 def _seen(task: asyncio.Task[None]) -> None:

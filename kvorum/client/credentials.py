@@ -16,11 +16,13 @@ Fields = tuple[tuple[bytes, bytes], ...]
 class Credentials:
     """A user and password that are exchanged for tokens, a fixed token, or neither."""
 
-    def __init__(self, user: str | None, password: str | None, token: str | None) -> None:
+    def __init__(self, user: str | None, password: str | None, token: str | None, *, in_keyspace: bool = False) -> None:
+        """`in_keyspace`: a login also looks up the keyspace, so there is one even without a user."""
         if (user is None) != (password is None):
             raise ValueError("user and password must be given together")
         self.user = user
         self.password = password
+        self._logs_in = user is not None or in_keyspace
         self.take(token)
 
     def login_request(self) -> bytes:
@@ -35,7 +37,7 @@ class Credentials:
         With `hasleader`, a member without a leader rejects a call immediately, and certainly does not apply it.
         """
         self.token = token
-        self.must_log_in = token is None and self.user is not None
+        self.must_log_in = token is None and self._logs_in
         shown = {"token": token} if token else {}
         self.metadata = {"hasleader": "true", **shown}
         self.metadata_anywhere = shown
@@ -44,7 +46,7 @@ class Credentials:
 
     def forget(self, token: str | None) -> bool:
         """Discard a rejected token, unless it was already replaced. Returns whether the next call has a new one."""
-        if self.user is None:
+        if not self._logs_in:
             return False
         if self.token == token:
             self.take(None)

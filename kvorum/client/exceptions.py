@@ -179,6 +179,7 @@ TOKEN_REFUSED: Final = (
     errors.INVALID_AUTH_TOKEN.message,
     errors.AUTH_OLD_REVISION.message,
     errors.USER_EMPTY.message,
+    errors.OPERATOR_REQUIRED.message,
 )
 """After these errors the client re-authenticates. Nothing was applied."""
 

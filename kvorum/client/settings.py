@@ -65,6 +65,9 @@ class Settings:
         timeout_s: float | None,
         limits: ClientLimits | None,
         auto_sync_s: float | None = None,
+        keyspace: str | None = None,
+        keyspace_user: str | None = None,
+        keyspace_password: str | None = None,
     ) -> None:
         if auto_sync_s is not None and (isinstance(auto_sync_s, bool) or not auto_sync_s > 0):
             raise ValueError(f"auto_sync must be a positive number of seconds, or None; got {auto_sync_s!r}")
@@ -73,14 +76,31 @@ class Settings:
         """Auto-sync is enabled, but no event loop runs it yet."""
         self.on_sync: Callable[[Sequence[Endpoint]], None] | None = None
         self.endpoints = read_endpoints(endpoints, tls)
-        self.identity = Credentials(user, password, token)
+        self.identity = self._operator = Credentials(user, password, token)
+        self.keyspace = keyspace
+        if keyspace is not None:
+            from kvorum.keyspaces import NAME_RULE, is_name
+
+            if not is_name(keyspace):
+                raise ValueError(f"invalid keyspace {keyspace!r}: {NAME_RULE}")
+            self.identity = Credentials(keyspace_user, keyspace_password, None, in_keyspace=True)
+        elif keyspace_user is not None or keyspace_password is not None:
+            raise ValueError("a keyspace user requires a keyspace")
         self.timeout_s = timeout_s
         self.limits = limits or LIMITS
         self.server_name = tls.server_name if tls is not None else None
         secure = tls is not None or self.endpoints[0].secure is True
         self.context = (tls or TLS()).context() if secure else None
-        if not secure and (user is not None or token is not None):
+        if not secure and (user is not None or token is not None or keyspace_user is not None):
             log().warning("credentials are sent in plain text, without TLS")
+
+    def as_operator(self) -> Settings:
+        """The same cluster, without the keyspace."""
+        from copy import copy
+
+        settings = copy(self)
+        settings.identity, settings.keyspace, settings.auto_sync_s = self._operator, None, None
+        return settings
 
 
 def read_endpoints(endpoints: str | Sequence[str], tls: TLS | None) -> tuple[Endpoint, ...]:

@@ -5,6 +5,7 @@ from typing import Final
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import DURATION, INT, STRINGS, Flag, number, switch, text
+from kvorum.ctl.operator_commands import KEYSPACE, REPLICA
 
 _S: Final = 1_000_000_000
 
@@ -27,6 +28,8 @@ GLOBAL: Final = (
     text("user", "User for authentication, as NAME or NAME:PASSWORD; prompts for a missing password."),
     text("password", "Password for authentication; --user is then only the name."),
     text("auth-jwt-token", "JWT for authentication, instead of a user and password."),
+    text("keyspace", "Named keyspace to use, through the members; --user is then the cluster's operator."),
+    text("keyspace-user", "User inside --keyspace, as NAME or NAME:PASSWORD; prompts for a missing password."),
     text("cacert", "CA bundle for verifying server certificates."),
     text("cert", "TLS client certificate file (mTLS)."),
     text("key", "TLS private key file for --cert."),
@@ -122,61 +125,6 @@ WATCH: Final = Command(
 def _group(name: str, help: str, *commands: Command, flags: tuple[Flag, ...] = ()) -> Command:
     return Command(name, help, commands=commands, flags=flags)
 
-
-SOURCE: Final = (
-    Flag("source", STRINGS, (), "Comma-separated gRPC endpoints of the source's members (etcd or kvorum)."),
-    text("source-cacert", "CA bundle for verifying the source's certificates."),
-    text("source-cert", "TLS client certificate file for the source (mTLS)."),
-    text("source-key", "TLS private key file for --source-cert."),
-    text("source-user", "User of the source, as NAME or NAME:PASSWORD; it needs the root role."),
-    text("source-password", "Password for --source-user."),
-)
-"""Like the global flags, these have environment variables."""
-_YES: Final = switch("yes", "Do not ask for confirmation.")
-
-
-def _replica(name: str, help: str, *flags: Flag, json: bool = False) -> Command:
-    formats = ("simple", "json") if json else ("simple",)
-    return Command(name, help, f"kvorum.ctl.subcommands.replica:{name}", flags=flags, formats=formats)
-
-
-REPLICA: Final = _group(
-    "replica",
-    "Replicate etcd or kvorum to the cluster at --endpoints, and switch over to it.",
-    _replica(
-        "follow",
-        "Copy every revision of the source until stopped or promoted.",
-        *SOURCE,
-        text("listen-metrics", "HOST:PORT on which to serve Prometheus metrics."),
-    ),
-    _replica("status", "Print the state, epoch, revisions, lag and last verified hash.", json=True),
-    _replica(
-        "cutover",
-        "Freeze the source and promote the replica, without losing a write.",
-        *SOURCE,
-        text("stop-source", "Shell command that stops every etcd member for good; the default is to prompt."),
-        Flag("freeze-timeout", DURATION, 2 * _S, "Abort if the final copy from a kvorum source takes longer."),
-        switch("dry-run", "Run the checks and change nothing."),
-        json=True,
-    ),
-    _replica(
-        "abort",
-        "Return an interrupted cutover to the source.",
-        *SOURCE,
-        switch("force", "Thaw the source although the replica is lost. Fence the replica first."),
-        _YES,
-    ),
-    _replica(
-        "promote",
-        "Fail over to a replica whose source is lost, or activate a retired cluster.",
-        switch("force", "Accept the loss of unreplicated writes (required)."),
-        number("bump-revision", "Amount added to the revision; it must exceed the lost revisions.", 1_000_000_000),
-        switch("keep-leases", "Keep the leases of a retired cluster, although a lock could be held twice."),
-        _YES,
-        json=True,
-    ),
-    _replica("retire", "Make a cluster reject all clients, such as a source that returns after a failover.", _YES),
-)
 
 _BENCHMARK: Final = (
     number("total", "Number of requests.", 10_000),
@@ -438,6 +386,7 @@ ROOT: Final = Command(
                 switch("check", "Compare source and destination when a signal stops the mirror."),
                 switch("once", "Copy the keys, compare source and destination, and exit."),
                 switch("prune", "Delete keys under the destination prefix that the source does not have."),
+                text("dest-keyspace", "Named keyspace of the destination."),
                 text("dest-user", "User of the destination, as NAME or NAME:PASSWORD."),
                 text("dest-password", "Password for --dest-user."),
                 text("dest-cacert", "CA bundle for verifying the destination's certificates."),
@@ -447,6 +396,7 @@ ROOT: Final = Command(
             ),
         ),
         REPLICA,
+        KEYSPACE,
         _group(
             "check",
             "Check the cluster's performance and memory usage.",

@@ -11,8 +11,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, EXIT_FAILED, CommandFailed, Invocation, flags_of
 from kvorum.cli.go_json import Members, dumps
 from kvorum.cli.terminal import has_colours
-from kvorum.ctl.commands import ALL_FORMATS, GLOBAL, SOURCE
-from kvorum.ctl.settings import EXIT_NO_LOGIN, TIME_OUT, Tls, User, apply_environment, say_settings, tls_of, user_of
+from kvorum.ctl.commands import ALL_FORMATS, GLOBAL
+from kvorum.ctl.operator_commands import OTHER_CLUSTER
+from kvorum.ctl.settings import (
+    EXIT_NO_LOGIN,
+    TIME_OUT,
+    Tls,
+    User,
+    apply_environment,
+    say_settings,
+    tls_of,
+    user_from,
+    user_of,
+)
 from kvorum.ctl.text.printers import Style, fields_header
 
 if TYPE_CHECKING:
@@ -46,7 +57,7 @@ class Session:
         """`patient` disables the timeout unless --command-timeout is set explicitly."""
         self.given = call.given
         self.command = call.command
-        flags = flags_of(call.path[:-1]) + [flag for flag in SOURCE if flag in call.command.flags]
+        flags = flags_of(call.path[:-1]) + [flag for flag in OTHER_CLUSTER if flag in call.command.flags]
         for warning in apply_environment(self.given, flags, os.environ):
             sys.stderr.write(f"Warning: {warning}\n")
         self.format: str = self.given["write-out"]
@@ -127,8 +138,23 @@ class Session:
         log.setLevel(logging.DEBUG)
 
     @property
+    def keyspace(self) -> str | None:
+        """The name in --keyspace. An empty one is an error, so that an unset shell variable cannot select the
+        default."""
+        if "keyspace" in self.given.changed and not self.given["keyspace"]:
+            raise CommandFailed("empty string is passed to --keyspace option", EXIT_BAD_ARGUMENTS)
+        return self.given["keyspace"] or None
+
+    @cached_property
     def access(self) -> dict[str, Any]:
         """Keyword arguments for creating a client."""
+        cluster = self.cluster_access
+        name, password = user_from(self.given["keyspace-user"], "", "Keyspace password: ") or (None, None)
+        return {**cluster, "keyspace": self.keyspace, "keyspace_user": name, "keyspace_password": password}
+
+    @property
+    def cluster_access(self) -> dict[str, Any]:
+        """The same without the keyspace."""
         if self.given["debug"]:
             self._debug()
         given = access(self.endpoints, self.tls, self.user, self.timeout_s, self.limits)
@@ -279,7 +305,9 @@ def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
     if error.code == Code.DEADLINE_EXCEEDED or (isinstance(error, Unavailable) and not error.endpoint):
         return CommandFailed(TIME_OUT, code, f"{error.message}. Is the cluster running, and are --endpoints right?")
     text = error.message
-    if not text.startswith("etcdserver: ") and not isinstance(error, Unavailable):  # which names the cause
+    if not text.startswith(("etcdserver: ", "kvorum: keyspace")) and not isinstance(
+        error, Unavailable
+    ):  # which names the cause
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
     return CommandFailed(text, code, "The write may have been applied: check before you retry." * error.maybe_applied)
 

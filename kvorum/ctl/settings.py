@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.flags import STRING, Flag, ParsedFlags
-from kvorum.ctl.commands import SOURCE
+from kvorum.ctl.operator_commands import OTHER_CLUSTER
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
 """Environment variable prefixes, in order of precedence."""
@@ -34,7 +34,7 @@ def apply_environment(given: ParsedFlags, flags: Sequence[Flag], environment: Ma
     """
     warnings: list[str] = []
     known = {prefix + name for prefix in PREFIXES for name in OTHERS}
-    known |= {variable(flag, prefix) for prefix in PREFIXES for flag in SOURCE}
+    known |= {variable(flag, prefix) for prefix in PREFIXES for flag in OTHER_CLUSTER}
     from_command_line = frozenset(given.changed)
     for flag in flags:
         ours, theirs = (variable(flag, prefix) for prefix in PREFIXES)
@@ -109,7 +109,7 @@ def say_settings(given: ParsedFlags, flags: tuple[Flag, ...]) -> None:
         value = given[flag.name]
         if flag.name in ("password", "auth-jwt-token") and value:
             value = "********"
-        elif flag.name == "user" and ":" in value:
+        elif flag.name in ("user", "keyspace-user") and ":" in value:
             value = value.partition(":")[0] + ":********"
         sys.stderr.write(f"{variable(flag)}={shown(flag, value)}\n")
 

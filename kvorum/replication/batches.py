@@ -33,7 +33,7 @@ class Events:
     """The events of one serialized WatchResponse. It can be huge, so only events at batch boundaries are parsed."""
 
     def __init__(self, response: bytes) -> None:
-        self._response = response
+        self.response = response
         self.size = size = len(response)
         at = 0
         while at < size and (tag := response[at]) != _EVENTS_TAG:
@@ -54,7 +54,7 @@ class Events:
         """The revisions above `after`."""
         offsets = self._offsets
         if self.first > after and self.size <= max_bytes and self.count <= BATCH_EVENTS:
-            yield Batch(self.first, self.last, self.count, self._response[offsets[0] : offsets[-1]])
+            yield Batch(self.first, self.last, self.count, self.response[offsets[0] : offsets[-1]])
             return
         start = self._end_of(after)
         while start < self.count:
@@ -62,12 +62,12 @@ class Events:
             end = min(start + BATCH_EVENTS, bisect_right(offsets, offsets[start] + max_bytes) - 1)
             if end < self.count:
                 end = self._end_of(max(first, self._revision(end) - 1), end)
-            yield Batch(first, self._revision(end - 1), end - start, self._response[offsets[start] : offsets[end]])
+            yield Batch(first, self._revision(end - 1), end - start, self.response[offsets[start] : offsets[end]])
             start = end
 
     def up_to(self, revision: int) -> WatchResponse:
         """The parsed events of this revision and earlier ones."""
-        return WatchResponse.FromString(self._response[self._offsets[0] : self._offsets[self._end_of(revision)]])
+        return WatchResponse.FromString(self.response[self._offsets[0] : self._offsets[self._end_of(revision)]])
 
     def _end_of(self, revision: int, guess: int = 0) -> int:
         if self._revision(guess) > revision and (not guess or self._revision(guess - 1) <= revision):
@@ -75,7 +75,7 @@ class Events:
         return bisect_right(range(self.count), revision, key=self._revision)
 
     def _revision(self, index: int) -> int:
-        event = self._response[self._offsets[index] : self._offsets[index + 1]]
+        event = self.response[self._offsets[index] : self._offsets[index + 1]]
         return WatchResponse.FromString(event).events[0].kv.mod_revision
 
 

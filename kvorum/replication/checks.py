@@ -39,6 +39,8 @@ def auth_version(users: Users) -> tuple[int, bool]:
 
 def require_replica(entry: CatalogEntry) -> None:
     """Raises unless the target can be written to."""
+    if entry.state != CatalogEntry.REPLICA and entry.name:
+        raise Unsuitable(f'the target keyspace "{entry.name}" is {state_name(entry)}, not a replica')
     if entry.state != CatalogEntry.REPLICA:
         raise Unsuitable(
             f"the cluster at --endpoints is {state_name(entry)}, not a replica: "
@@ -60,7 +62,7 @@ def require_capacity(source: Description, replica: Description) -> None:
     if 0 < replica.quota_bytes < needed:
         raise ReplicationError(
             f"the replica's quota of {replica.quota_bytes} bytes is too small for {needed} bytes of data: "
-            "raise its --quota-backend-bytes"
+            f"raise {'it with `keyspace update`' if replica.entry.name else 'its --quota-backend-bytes'}"
         )
     if replica.alarms:
         raise ReplicationError(f"the replica has a {AlarmType.Name(replica.alarms[0].alarm)} alarm")

@@ -22,6 +22,7 @@ from kvorum.replication.interfaces import (
 from kvorum.replication.keyspace import Keyspace
 from kvorum.replication.pipeline import Pipeline
 from kvorum.replication.session import Session
+from kvorum.replication.spool import Spool
 
 BACKOFF_MAX_S: Final = 2.0
 
@@ -29,7 +30,9 @@ BACKOFF_MAX_S: Final = 2.0
 class Follower:
     """One run of `replica follow`."""
 
-    def __init__(self, source: Connection, target: Keyspace, host: Host) -> None:
+    def __init__(self, source: Connection, target: Keyspace, host: Host, spool: Spool | None = None) -> None:
+        """`spool` has the events since the snapshot, if this process has just seeded the replica."""
+        self._spool = spool
         self._connection = source
         self._target = target
         self._host = host
@@ -47,7 +50,10 @@ class Follower:
                 if entry.state != CatalogEntry.REPLICA:
                     break
                 source = await open_source(self._connection)
-                pair = await check_pair(source, self._target, self._host)
+                if self._spool is None:
+                    pair = await check_pair(source, self._target, self._host)
+                else:
+                    pair = Pair(await source.describe(), await self._target.describe(), None)
                 if pair.replica.entry.version == entry.version:
                     started = True
                     await self._hold(source, pair)
@@ -103,7 +109,8 @@ class Follower:
                     await claim.refresh()
                     pair = await check_pair(source, self._target, self._host)
                 self._host.log(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
-                pipeline = Pipeline(source, claim.revision)
+                pipeline = Pipeline(self._spool or source, claim.revision)
+                self._spool = None
                 session = Session(source, claim, pipeline, pair, self._host)
                 await session.run(alongside(session.maintain(), pipeline.read()))
             except Interrupted as error:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -13,6 +14,9 @@ from kvorum.client.interfaces import Timeout
 from kvorum.errors import Status
 from kvorum.pb.operator_pb2 import Attempt, Users
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
+
+if TYPE_CHECKING:
+    from kvorum.replication.snapshot_file import SnapshotFile
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
@@ -61,6 +65,12 @@ class Connection(Protocol):
 
     def watch(self, path: str, request: WatchCreateRequest) -> AsyncGenerator[bytes]:
         """The serialized responses of one watch. It ends only with an error."""
+
+    def in_keyspace(self, keyspace_id: int) -> Connection:
+        """The operator service of a named keyspace, over the same connections."""
+
+    def snapshot(self) -> AbstractAsyncContextManager[SnapshotFile]:
+        """A new snapshot, in a temporary file."""
 
     async def snapshot_users(self) -> Users:
         """The users and roles in a new snapshot."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from prometheus_client import CollectorRegistry, start_http_server
@@ -15,12 +15,13 @@ from kvorum.telemetry.prometheus import TolerantProcessCollector
 
 
 class _FollowerCollector(Collector):
-    def __init__(self, follower: Follower) -> None:
+    def __init__(self, follower: Callable[[], Follower | None]) -> None:
         self._follower = follower
         self._started = time.time()
 
     def collect(self) -> Iterator[Metric]:
-        claim, retries = self._follower.claim, self._follower.interruptions
+        follower = self._follower()
+        claim, retries = (follower.claim, follower.interruptions) if follower else (None, 0)
         yield CounterMetricFamily("kvorum_replicator_retries", "Retries after a temporary failure.", retries)
         yield GaugeMetricFamily("kvorum_replicator_following", "1 while it holds the replica.", claim is not None)
         if claim is None:
@@ -38,7 +39,7 @@ class _FollowerCollector(Collector):
 
 
 @contextmanager
-def serving(follower: Follower, host: str, port: int) -> Iterator[None]:
+def serving(follower: Callable[[], Follower | None], host: str, port: int) -> Iterator[None]:
     """Serves HTTP in a thread. Raises OSError."""
     registry = CollectorRegistry()
     registry.register(_FollowerCollector(follower))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import asynccontextmanager
+from copy import copy
 from typing import Any, Final
-
-from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.client import api
@@ -19,13 +19,13 @@ from kvorum.client.settings import TLS, Settings
 from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.ctl.metrics import http_context, read_metrics
 from kvorum.errors import Code, Status
+from kvorum.keyspaces import ANY_EPOCH, path_prefix
+from kvorum.methods import OPERATOR_SNAPSHOT
 from kvorum.node.backup import checksum
-from kvorum.node.backup.page import Damaged
-from kvorum.node.backup.reader import BackupDatabase
-from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.operator_pb2 import ReplicateRequest, Users
-from kvorum.pb.rpc_pb2 import SnapshotRequest, WatchCreateRequest, WatchRequest
-from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError
+from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequest, WatchRequest
+from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError, Unsuitable
+from kvorum.replication.snapshot_file import SnapshotFile, reading
 from kvorum.wire.client import RpcError
 
 CONNECT_TIMEOUT_S: Final = 1.5
@@ -44,6 +44,7 @@ class Cluster:
     def __init__(self, role: str, timeout: float | None, token: str | None = None, **settings: Any) -> None:
         """`role` names the cluster in errors. The other arguments are those of `AsyncClient`."""
         self._role = role
+        self._prefix = ""
         checked = Settings(timeout_s=timeout, token=token, **settings)
         self._core = Core(checked)
         self._upload_order = asyncio.Lock()
@@ -52,6 +53,12 @@ class Cluster:
     @property
     def endpoints(self) -> tuple[str, ...]:
         return self._core.endpoints
+
+    def in_keyspace(self, keyspace_id: int) -> Cluster:
+        """See `Connection`."""
+        scoped = copy(self)
+        scoped._prefix = path_prefix(keyspace_id, ANY_EPOCH)
+        return scoped
 
     async def aclose(self) -> None:
         """Closes all connections."""
@@ -62,6 +69,7 @@ class Cluster:
     ) -> R:
         """Tries each endpoint once. The client's own failover would take a cluster that is not active for broken."""
         core = self._core
+        method = api.Method(self._prefix + method.path, method.request, method.reply)
         left = 1 if endpoint else len(self.endpoints)
         while True:
             address = endpoint or core.current
@@ -89,6 +97,10 @@ class Cluster:
             return Interrupted(text, status)
         if isinstance(error, AuthError) or error.message.startswith("auth: "):
             return ReplicationError(f"{text}: replication requires a user with the root role", status)
+        if status == errors.NO_KEYSPACE:
+            return Unsuitable(f"{self._role} {address}: the keyspace was deleted", status)
+        if status == errors.NO_SPACE and self._prefix:
+            return ReplicationError(f"{text}: the keyspace's quota is too small, or a member's disk is full", status)
         if status == errors.NO_SPACE:
             return ReplicationError(f"{text}: raise its quota (--quota-backend-bytes) and disarm the alarm", status)
         if error.code == Code.UNIMPLEMENTED:
@@ -101,7 +113,7 @@ class Cluster:
     async def watch(self, path: str, request: WatchCreateRequest) -> AsyncGenerator[bytes]:
         """See `Connection`."""
         try:
-            stream = await self._core.stream(path)
+            stream = await self._core.stream(self._prefix + path)
         except EtcdError as error:
             raise self._failed(error, self._core.current) from None
         try:
@@ -114,20 +126,25 @@ class Cluster:
             stream.cancel()
         raise Interrupted(f"{self._role} {stream.address}: the watch was closed")
 
-    async def snapshot_users(self) -> Users:
+    @asynccontextmanager
+    async def snapshot(self) -> AsyncIterator[SnapshotFile]:
         """The snapshot holds every key, so it goes to a file without a name."""
-        if not hasattr(os, "pread"):
-            raise ReplicationError("etcd's users have changed, and copying them requires Linux or macOS")
-        try:
-            with tempfile.TemporaryFile() as file:
-                async for reply in self._core.replies(api.SNAPSHOT, SnapshotRequest()):
+        path = self._prefix + OPERATOR_SNAPSHOT if self._prefix else api.SNAPSHOT.path
+        method = api.StreamingMethod(path, SnapshotRequest, SnapshotResponse)
+        with reading(f"the snapshot in {tempfile.gettempdir()}"), tempfile.TemporaryFile() as file:
+            try:
+                async for reply in self._core.replies(method, SnapshotRequest()):
                     file.write(reply.blob)
-                file.flush()
-                return await asyncio.to_thread(_read_users, os.dup(file.fileno()))
-        except EtcdError as error:
-            raise self._failed(error, self._core.current) from None
-        except (OSError, Damaged, DecodeError) as error:
-            raise ReplicationError(f"cannot read users from a snapshot in {tempfile.gettempdir()}: {error}") from None
+            except EtcdError as error:
+                raise self._failed(error, self._core.current) from None
+            file.flush()
+            await asyncio.to_thread(_check, os.dup(file.fileno()))
+            yield SnapshotFile(file.fileno())
+
+    async def snapshot_users(self) -> Users:
+        """See `Connection`."""
+        async with self.snapshot() as file:
+            return file.users
 
     async def metric(self, name: str) -> float:
         """See `Connection`."""
@@ -157,17 +174,9 @@ class Cluster:
         return True
 
 
-def _read_users(descriptor: int) -> Users:
+def _check(descriptor: int) -> None:
     """Closes the descriptor, since the thread can outlive a cancelled caller."""
     try:
         checksum.check(descriptor)
-        file = BackupDatabase(descriptor)
-        state = dict(file.rows(b"auth"))
-        return Users(
-            revision=int.from_bytes(state.get(b"authRevision", b""), "big"),
-            enabled=state.get(b"authEnabled") == b"\1",
-            users=[User.FromString(row) for _, row in file.rows(b"authUsers")],
-            roles=[Role.FromString(row) for _, row in file.rows(b"authRoles")],
-        )
     finally:
         os.close(descriptor)

@@ -12,6 +12,7 @@ from kvorum.replication.batches import BATCH_BYTES, BATCH_EVENTS, Batch, Events
 from kvorum.replication.claim import Claim
 from kvorum.replication.etcd import Source
 from kvorum.replication.interfaces import Diverged, cancel
+from kvorum.replication.spool import Spool
 
 BUFFER_BYTES: Final = 16 << 20
 _RESPONSE_BYTES: Final = 1024
@@ -25,7 +26,7 @@ LINGER_S: Final = 0.01
 class Pipeline:
     """`read` may start before the replica is claimed, so that a takeover leaves no gap for a compaction."""
 
-    def __init__(self, source: Source, after: int) -> None:
+    def __init__(self, source: Source | Spool, after: int) -> None:
         self._source = source
         self.received = after
         """The last revision that the watch has delivered."""

@@ -70,11 +70,17 @@ class Client(BlockingCalls):
         timeout: float | None = DEFAULT_TIMEOUT_S,
         limits: ClientLimits | None = None,
         auto_sync: float | None = None,
+        keyspace: str | None = None,
+        keyspace_user: str | None = None,
+        keyspace_password: str | None = None,
     ) -> None:
         """`endpoints`: `host:port` or URLs, as a list or comma-separated. `token`: an authentication token, instead of
         `user` and `password`. `timeout`: the default for each call in seconds; None waits forever. `limits`: message
         sizes and keep-alive. `auto_sync`: replace the endpoints with the members' client URLs at this interval in
-        seconds. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
+        seconds. `keyspace`: a named keyspace, for operators who connect to members; `keyspace_user` and
+        `keyspace_password` log in inside it.
+
+        Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
         self._settings = Settings(
             endpoints,
             tls=tls,
@@ -84,11 +90,16 @@ class Client(BlockingCalls):
             timeout_s=timeout,
             limits=limits,
             auto_sync_s=auto_sync,
+            keyspace=keyspace,
+            keyspace_user=keyspace_user,
+            keyspace_password=keyspace_password,
         )
         self._runner = Runner(self._close_inner, self._forget)
         self._owns_runner = True
         core = FastPathCore(self._settings, self._runner, lambda: self._inner._core)
         self._core: UnaryCore = core
+        if keyspace is not None:  # only the event loop's core routes to a keyspace
+            self._core = self._inner._core
         self._direct = core.direct
         weakref.finalize(self, self._direct.close)
 
@@ -96,9 +107,9 @@ class Client(BlockingCalls):
     def _inner(self) -> AsyncClient:
         """The client in the event loop."""
         from kvorum.client.aio import client_of
-        from kvorum.client.core import Core
+        from kvorum.client.core import core_of
 
-        return client_of(Core(self._settings))
+        return client_of(core_of(self._settings))
 
     @cached_property
     def _calls(self) -> FastPathCalls | AsyncClient:

@@ -10,7 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Generator, Sequence
 from contextvars import Context
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -277,7 +277,7 @@ class Upstream:
                 tls = None
             elif endpoint.secure and tls is None:
                 tls = dialing.tls_by_scheme
-            channel = Channel(
+            channel = self._new_channel(
                 endpoint.address,
                 tls=tls,
                 server_name=dialing.server_name,
@@ -287,6 +287,9 @@ class Upstream:
             self._channels[endpoint] = channel
             self._endpoint_of[channel] = endpoint
         return channel
+
+    def _new_channel(self, address: str, **options: Any) -> Channel:
+        return Channel(address, **options)
 
     def on_probe(self, endpoint: Endpoint, ok: bool) -> None:
         """A probe of an endpoint has ended."""

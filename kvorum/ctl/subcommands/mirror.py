@@ -453,9 +453,10 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
     secured = given["dest-cert"] or given["dest-cacert"] or not given["dest-insecure-transport"]
     tls = Tls(given["dest-cacert"], given["dest-cert"], given["dest-key"], verify=True) if secured else None
     user = user_from(given["dest-user"], given["dest-password"], "Destination Password: ")
+    keyspace = {"keyspace": given["dest-keyspace"]} if "dest-keyspace" in given.changed else {}
     async with (
         connect(AsyncClient, session.access) as source,
-        connect(AsyncClient, access((destination,), tls, user, session.timeout_s, session.limits)) as there,
+        connect(AsyncClient, access((destination,), tls, user, session.timeout_s, session.limits) | keyspace) as there,
     ):
         for client in (source, there):
             await session.log_in(client)

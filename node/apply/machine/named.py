@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from hashlib import blake2b
 from itertools import islice
+from math import inf
 from typing import Final
 
 from google.protobuf.message import Message
@@ -132,7 +133,12 @@ class NamedKeyspace(KeyspaceMachine):
         if action == ChangeRequest.DELETE:
             self._delete()
         else:
+            quota_before = self.quota_bytes or inf
             self._owner.index(self)
+            if (self.quota_bytes or inf) > quota_before:  # the operator may lack a login in the keyspace
+                for alarm in self.alarms.active(AlarmType.NOSPACE):
+                    disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
+                    self._add_rows(self.alarms.execute(disarm)[1])
             self._report_access()
         return reply
 

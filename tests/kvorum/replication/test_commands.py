@@ -235,7 +235,7 @@ async def test_a_forced_thaw_is_rejected_after_a_forced_promotion():
     world = quiet_world(Kvorum)
     world.replica.entry.state = CatalogEntry.ACTIVE
     with pytest.raises(CommandFailed, match="was promoted"):
-        await _can_decide(Process(world).target, [5])
+        await _can_decide(asyncio.sleep(0, Process(world).target), [5])
 
 
 @both_sources

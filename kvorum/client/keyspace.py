@@ -1,0 +1,119 @@
+"""A client's core for a named keyspace (`keyspace=`). Its channels add the path prefix and the operator's token.
+
+Looking up the keyspace is part of the login, so it is repeated wherever a client logs in again.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from kvorum import keyspaces, methods
+from kvorum.client.api import Method
+from kvorum.client.core import Core
+from kvorum.client.credentials import Fields
+from kvorum.client.exceptions import NOT_ACTIVE, EtcdError, Refused, Timeout, Unavailable
+from kvorum.client.settings import PythonLog, Settings
+from kvorum.client.transport.endpoints import Endpoints
+from kvorum.client.transport.upstream import DialOptions, PendingCall, Upstream
+from kvorum.errors import Code
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
+from kvorum.wire.calls import ClientStream, UnaryClientCall
+from kvorum.wire.client import Channel
+
+LIST = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
+
+_TOKEN_FIELD = keyspaces.OPERATOR_TOKEN.encode()
+
+
+@dataclass
+class _Route:
+    prefix: str = keyspaces.path_prefix(1 << 63, 1)
+    """Until the first lookup, an ID that no keyspace has."""
+    fields: Fields = ()
+
+
+class _RoutedChannel(Channel):
+    route: _Route
+
+    def launch(self, call: UnaryClientCall | ClientStream, now: float) -> None:
+        routed = keyspaces.split_path(call.path)  # a retry
+        call.path = self.route.prefix + (routed[2] if routed else call.path)
+        call.fields = (*(field for field in call.fields if field[0] != _TOKEN_FIELD), *self.route.fields)
+        super().launch(call, now)
+
+
+class _RoutedUpstream(Upstream):
+    def __init__(self, endpoints: Endpoints, dialing: DialOptions, route: _Route, on_stale: Callable[[], None]) -> None:
+        self._route = route
+        self._on_stale = on_stale
+        super().__init__(endpoints, dialing, PythonLog())
+
+    def _new_channel(self, address: str, **options: Any) -> Channel:
+        channel = _RoutedChannel(address, **options)
+        channel.route = self._route
+        return channel
+
+    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
+        if text not in NOT_ACTIVE:
+            return super().try_again(ticket, text)
+        self._on_stale()
+        return False
+
+
+class KeyspaceCore(Core):
+    """`settings.identity` is the user inside the keyspace. A second core acts as the operator."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(settings)
+        self._operator = Core(settings.as_operator())
+        self._route = _Route()
+
+    async def close(self) -> None:
+        await super().close()
+        await self._operator.close()
+
+    def forget(self) -> object:
+        return super().forget(), self._operator.forget()
+
+    def fails_over(self, code: int, text: str) -> bool:
+        if text in NOT_ACTIVE:
+            self._identity.take(None)
+        return super().fails_over(code, text)
+
+    def _new_upstream(self) -> Upstream:
+        endpoints = Endpoints(self._settings.endpoints, random.choice)
+        return _RoutedUpstream(endpoints, self._dialing, self._route, partial(self._identity.take, None))
+
+    async def _authenticate(self, give_up_at: float | None) -> None:
+        entry = await self._look_up()
+        token = self._operator.token
+        self._route.prefix = keyspaces.path_prefix(entry.id, entry.epoch)
+        self._route.fields = ((_TOKEN_FIELD, token.encode()),) if token else ()
+        if self._identity.user is None:
+            self._identity.take("")
+        else:
+            await super()._authenticate(give_up_at)
+
+    async def _look_up(self) -> CatalogEntry:
+        name = self._settings.keyspace or ""
+        self._operator.upstream.replace(self.upstream.endpoints.all)  # auto-sync may have changed them
+        try:
+            catalog = await self._operator.ask(LIST, ListRequest(names=[name]))
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED:
+                raise Refused(keyspaces.UNSUPPORTED, error.code, error.endpoint) from None
+            if isinstance(error, Unavailable | Timeout):
+                await self.pause(0.1)
+            raise
+        entries = [one.entry for one in catalog.keyspaces]
+        for entry in entries:
+            if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
+                return entry
+        if entries:
+            state = CatalogEntry.State.Name(entries[0].state).lower()
+            raise Refused(f'kvorum: keyspace "{name}" is not active here: {state}', Code.FAILED_PRECONDITION)
+        raise Refused(f'kvorum: keyspace "{name}" does not exist', Code.NOT_FOUND)

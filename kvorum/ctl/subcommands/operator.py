@@ -1,0 +1,225 @@
+"""What `kvorumctl replica` and `kvorumctl keyspace` share: connections, settings, prompts and signals."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, aclosing
+from math import ceil
+from typing import Any, Final, NoReturn
+
+from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.cli.progress_bar import ProgressBar
+from kvorum.cli.terminal import supports_escapes
+from kvorum.ctl.session import Session, access, connect
+from kvorum.ctl.settings import Tls, user_from
+from kvorum.ctl.subcommands.scratch import on_first_signal
+from kvorum.ctl.text import stdin
+from kvorum.durations import parse_duration_ns
+from kvorum.keyspaces import NAME_RULE, is_name
+from kvorum.pb.operator_pb2 import Settings
+from kvorum.replication.catalog import Keyspaces
+from kvorum.replication.follow import Follower
+from kvorum.replication.importing import MIN_RATE_BYTES, Importer
+from kvorum.replication.interfaces import (
+    Connection,
+    Diverged,
+    Host,
+    ReplicationError,
+    Unsuitable,
+)
+from kvorum.replication.keyspace import Keyspace
+from kvorum.replication.network import Cluster
+
+EXIT_RESEED: Final = 6
+"""Tells a service manager that a restart will not help."""
+
+WATCH_WINDOW_BYTES: Final = 2 << 20
+"""The source sends at most this much per round trip, and may be far away."""
+
+DEFAULT_QUOTA_BYTES: Final = 2 << 30
+
+REDRAW_S: Final = 0.5
+LOG_PROGRESS_S: Final = 30.0
+
+_CLEAR_LINE: Final = "\r\x1b[K"
+
+
+def log(text: str) -> None:
+    print(_CLEAR_LINE * supports_escapes(sys.stderr) + text, file=sys.stderr, flush=True)
+
+
+class Run:
+    """The clusters and settings of one command."""
+
+    def __init__(self, session: Session, group: str) -> None:
+        self.group = group
+        self.session = session
+        self.given = session.given
+        self.stack = AsyncExitStack()
+        self.host = Host(
+            name=f"{socket.gethostname()}, pid {os.getpid()}",
+            now_ms=lambda: time.time_ns() // 1_000_000,
+            new_id=lambda: secrets.randbits(63) or 1,
+            log=log,
+        )
+        role = "target" if "source" in self.given.flags else "cluster"
+        self.keyspaces = Keyspaces(self._connect(role, session.cluster_access), self.host)
+
+    async def target(self) -> Keyspace:
+        """The default keyspace at --endpoints, or that of --keyspace."""
+        if not (name := self.session.keyspace):
+            return Keyspace(self.keyspaces.connection)
+        return self.keyspaces.open((await self.keyspaces.find(name)).entry)
+
+    async def source(self) -> Connection:
+        """The default keyspace at --source, or that of --source-keyspace."""
+        cluster = self.other("source", "source")
+        if "source-keyspace" not in self.given.changed:
+            return cluster
+        found = await Keyspaces(cluster, self.host).find(checked_name(self.given["source-keyspace"]))
+        return cluster.in_keyspace(found.entry.id)
+
+    def other(self, flag: str, role: str) -> Cluster:
+        """The second cluster, from --source or --to and its TLS and login flags."""
+        given, session = self.given, self.session
+        endpoints = tuple(one.strip() for one in given[flag] if one.strip())
+        if not endpoints:
+            raise CommandFailed(f"--{flag} is required", EXIT_BAD_ARGUMENTS)
+        files = given[f"{flag}-cacert"], given[f"{flag}-cert"], given[f"{flag}-key"]
+        tls = Tls(*files, verify=True) if any(files) else None
+        user = user_from(given[f"{flag}-user"], given[f"{flag}-password"], f"{role.title()} password: ")
+        return self._connect(role, access(endpoints, tls, user, session.timeout_s, session.limits))
+
+    def importer(self, target: Keyspaces, name: str) -> Importer:
+        """An importer at the pace of --import-rate."""
+        rate_bytes = self._size("import-rate")
+        if rate_bytes < MIN_RATE_BYTES:
+            raise CommandFailed("--import-rate must be at least 1MiB", EXIT_BAD_ARGUMENTS)
+        return Importer(target, name, rate_bytes, ProgressBar, self.host)
+
+    def settings(self, base: Settings | None = None) -> Settings:
+        """A keyspace's settings: `base` or the defaults, overridden by the flags."""
+        settings, given = Settings(quota_bytes=DEFAULT_QUOTA_BYTES), self.given
+        if base is not None:
+            settings.CopyFrom(base)
+        if "quota" in given.changed:
+            settings.quota_bytes = self._size("quota")
+        mode, retention = given["auto-compaction-mode"], given["auto-compaction-retention"]
+        if {"auto-compaction-mode", "auto-compaction-retention"} & set(given.changed):
+            settings.retention_seconds = settings.retention_revisions = 0
+            try:
+                if mode == "revision" and retention.isdecimal():
+                    settings.retention_revisions = int(retention)
+                elif mode == "periodic" and (ns := parse_duration_ns(retention + "h" * retention.isdecimal())) >= 0:
+                    settings.retention_seconds = -(-ns // 10**9)
+                else:
+                    raise ValueError
+            except ValueError:
+                text = (
+                    "--auto-compaction-retention needs a duration in the mode periodic, or a count in the mode revision"
+                )
+                raise CommandFailed(text, EXIT_BAD_ARGUMENTS) from None
+        return settings
+
+    @property
+    def freeze_timeout_s(self) -> float:
+        """--freeze-timeout"""
+        if (timeout_ns := int(self.given["freeze-timeout"])) <= 0:
+            raise CommandFailed("--freeze-timeout must be positive", EXIT_BAD_ARGUMENTS)
+        return timeout_ns / 1e9
+
+    def _size(self, flag: str) -> int:
+        match = re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?(?:([kmgt])(i?))?b?", self.given[flag].lower())
+        unit = match and (1024 if match[3] else 1000) ** " kmgt".index(match[2] or " ")
+        if not match or not unit or float(match[1]) * unit >= 1 << 62:
+            raise CommandFailed(
+                f'--{flag} must be a size such as 500MB or 2GiB, not "{self.given[flag]}"', EXIT_BAD_ARGUMENTS
+            )
+        return ceil(float(match[1]) * int(unit))
+
+    def _connect(self, role: str, settings: dict[str, Any]) -> Cluster:
+        limits = self.session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES)
+        cluster = connect(Cluster, {**settings, "role": role, "limits": limits})
+        self.stack.push_async_exit(aclosing(cluster))
+        return cluster
+
+    async def confirm(self, warning: str) -> None:
+        log(warning)
+        if not self.given["yes"] and not await agrees('Type "yes" to continue: '):
+            raise CommandFailed("not confirmed; nothing was changed")
+
+    def show(self, text: str, fields: dict[str, Any]) -> None:
+        self.session.write(json.dumps(fields) + "\n" if self.session.format == "json" else text)
+
+
+def checked_name(name: str) -> str:
+    """Raises CommandFailed for a malformed keyspace name."""
+    if not is_name(name):
+        raise CommandFailed(f"invalid name {name!r}: {NAME_RULE}", EXIT_BAD_ARGUMENTS)
+    return name
+
+
+def operator_command(body: Callable[[Run], Coroutine[Any, Any, None]]) -> Callable[[Invocation], None]:
+    """Makes a command of a coroutine, which the first signal cancels."""
+
+    async def supervise(run: Run) -> None:
+        async with run.stack:
+            task = asyncio.create_task(body(run))
+            with on_first_signal(task.cancel):
+                await asyncio.wait([task])
+            if task.cancelled():
+                raise CommandFailed("interrupted", hint=f"`{run.group} status` shows what is unfinished.")
+            task.result()
+
+    def command(call: Invocation) -> None:
+        group, wanted = call.path[-2].name, call.command.arguments
+        if len(call.given.arguments) != len(wanted.split()):
+            raise CommandFailed(f"{group} {call.command.name} takes {wanted or 'no arguments'}", EXIT_BAD_ARGUMENTS)
+        session = Session(call)
+        session.check_format()
+        try:
+            asyncio.run(supervise(Run(session, group)))
+        except ReplicationError as error:
+            if group != "replica" or not isinstance(error, Diverged | Unsuitable):
+                raise CommandFailed(str(error)) from None
+            hint = "Check --source, or seed the replica again from a new snapshot."
+            raise CommandFailed(str(error), EXIT_RESEED, hint * isinstance(error, Diverged)) from None
+
+    return command
+
+
+async def agrees(prompt: str) -> bool:
+    """Reads the answer in a daemon thread: the event loop would wait for its own threads after a signal."""
+    answer: Future[str] = Future()
+    answer.set_running_or_notify_cancel()
+
+    def read() -> None:
+        try:
+            answer.set_result(stdin.line())
+        except (OSError, CommandFailed) as error:
+            answer.set_exception(error)
+
+    print(prompt, end="" if sys.stdin.isatty() else "\n", file=sys.stderr, flush=True)
+    threading.Thread(target=read, daemon=True).start()
+    return (await asyncio.wrap_future(answer)).strip().lower() in ("y", "yes")
+
+
+async def show_progress(follower: Follower, host: Host) -> NoReturn:
+    on_terminal = supports_escapes(sys.stderr)
+    while True:
+        await asyncio.sleep(REDRAW_S if on_terminal else LOG_PROGRESS_S)
+        if (claim := follower.claim) is not None:
+            text = f"Revision {claim.revision}, {max(0, claim.progress.source_revision - claim.revision)} behind"
+            if claim.progress.caught_up_ms:
+                text += f", lag {(host.now_ms() - claim.progress.caught_up_ms) / 1000:.1f} s"
+            print(_CLEAR_LINE * on_terminal + text, end="" if on_terminal else "\n", file=sys.stderr, flush=True)

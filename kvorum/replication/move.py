@@ -1,0 +1,127 @@
+"""Moves a named keyspace to another cluster: seed, follow, cut over, and delete the retired copy."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
+from kvorum.replication import recovery
+from kvorum.replication.catalog import SERVING, Keyspaces, already_exists
+from kvorum.replication.cutover import Cutover, Options
+from kvorum.replication.follow import Follower
+from kvorum.replication.importing import Importer
+from kvorum.replication.interfaces import Diverged, ReplicationError, cancel
+from kvorum.replication.keyspace import state_name
+from kvorum.replication.seed import seeded, verified
+
+
+class Move:
+    """One run of `keyspace move`. It continues after any step of an earlier run."""
+
+    def __init__(self, source: Keyspaces, importer: Importer, freeze_timeout_s: float) -> None:
+        self._source = source
+        self._importer = importer
+        self._target, self._name, self._host = importer.target, importer.name, importer.host
+        self._options = Options(freeze_timeout_s, None)
+        self.pause_s: float | None = None
+
+    async def run(self, *, keep_source: bool) -> Description:
+        """Returns the active copy at the target."""
+        here, there = await self._source.catalog(self._name), await self._target.catalog(self._name)
+        sources = {one.entry.id: one.entry for one in here.keyspaces}
+        if (
+            any(one.entry.id in sources for one in there.keyspaces)
+            and here.header.cluster_id == there.header.cluster_id
+        ):
+            raise ReplicationError("--to and --endpoints name the same cluster")
+        if there.keyspaces and (moved := there.keyspaces[0]).entry.state in SERVING:
+            attempt = moved.entry.attempt
+            is_ours = attempt.phase == Attempt.PROMOTED and attempt.source_cluster_id == here.header.cluster_id
+            if not is_ours or any(one.state in SERVING and one.id != attempt.source_id for one in sources.values()):
+                raise already_exists(self._name)
+            if attempt.source_id in sources:
+                await self._cut_over(sources[attempt.source_id], moved.entry)
+        else:
+            origin = await self._origin()
+            moved = await self._resume(origin) or await self._start(origin)
+        for entry in await self._source.copies(self._name, CatalogEntry.RETIRED):
+            if entry.id == moved.entry.attempt.source_id and not keep_source:
+                await self._source.delete(entry)
+        return moved
+
+    async def abort(self) -> None:
+        """Thaws the source, and deletes the unfinished copy at the target."""
+        if await self._target.copies(self._name, *SERVING):
+            raise ReplicationError("cannot abort: the keyspace is active at the target. Run the move again to finish")
+        origin = await self._origin()
+        for entry in await self._target.copies(self._name, CatalogEntry.REPLICA, CatalogEntry.IMPORTING):
+            if entry.lineage == origin.lineage:
+                await self._discard(origin, entry)
+        _require_unfrozen(await self._origin())
+
+    async def _origin(self) -> CatalogEntry:
+        origin = (await self._source.find(self._name)).entry
+        if origin.state not in SERVING:
+            raise ReplicationError(f'keyspace "{self._name}" is in the state "{state_name(origin)}" at --endpoints')
+        return origin
+
+    async def _resume(self, origin: CatalogEntry) -> Description | None:
+        """Uses the replica of an earlier run, or a standby, unless it can no longer follow."""
+        for replica in await self._target.copies(self._name, CatalogEntry.REPLICA):
+            if replica.lineage != origin.lineage:
+                raise already_exists(self._name)
+            try:
+                return await self._cut_over(origin, replica)
+            except Diverged as error:
+                self._host.log(f"Seeding again: {error}")
+                await self._discard(origin, replica)
+        return None
+
+    async def _start(self, origin: CatalogEntry) -> Description:
+        _require_unfrozen(await self._origin())
+        async with seeded(self._source.connection.in_keyspace(origin.id), self._importer, origin.settings) as (
+            replica,
+            follower,
+        ):
+            try:
+                return await self._follow_and_cut_over(origin, replica, follower)
+            except (ReplicationError, asyncio.CancelledError):
+                try:
+                    await self._discard(origin, replica)
+                except ReplicationError as error:
+                    self._host.log(f"The move is unfinished: {error}. Run it again, with or without --abort")
+                raise
+
+    async def _follow_and_cut_over(
+        self, origin: CatalogEntry, replica: CatalogEntry, follower: Follower
+    ) -> Description:
+        following, ready = asyncio.create_task(follower.run()), asyncio.create_task(verified(follower))
+        try:
+            await asyncio.wait([following, ready], return_when=asyncio.FIRST_COMPLETED)
+            if following.done():
+                following.result()
+            return await self._cut_over(origin, replica)  # it fences the follower
+        finally:
+            await cancel([following, ready])
+
+    async def _cut_over(self, origin: CatalogEntry, replica: CatalogEntry) -> Description:
+        source, target = self._source.connection.in_keyspace(origin.id), self._target.open(replica)
+        cutover = Cutover(source, target, self._host, self._options)
+        moved = await cutover.run()
+        self.pause_s = cutover.pause_s
+        return moved
+
+    async def _discard(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
+        """The replica holds the only record that allows a thaw, so it is deleted last."""
+        target = self._target.open(entry)
+        if entry.state == CatalogEntry.REPLICA:
+            await recovery.abort(self._source.connection.in_keyspace(origin.id), target)
+        now = (await target.describe()).entry
+        if now.state != entry.state:
+            raise ReplicationError(f"the copy at the target has become {state_name(now)}")
+        await self._target.delete(now)
+
+
+def _require_unfrozen(origin: CatalogEntry) -> None:
+    if origin.state == CatalogEntry.FROZEN:
+        raise ReplicationError("the keyspace is frozen by a move to another cluster: finish or abort that one")

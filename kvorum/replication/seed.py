@@ -1,0 +1,86 @@
+"""Seeds a named keyspace as the replica of a running source."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+from kvorum.pb.operator_pb2 import CatalogEntry, Settings
+from kvorum.replication.batches import Overtaken
+from kvorum.replication.claim import already_running, is_running
+from kvorum.replication.etcd import Etcd, open_source
+from kvorum.replication.follow import Follower
+from kvorum.replication.importing import Importer
+from kvorum.replication.interfaces import RETRY_S, Connection, ReplicationError, Unsuitable, alongside
+from kvorum.replication.keyspace import state_name
+from kvorum.replication.spool import spooling
+
+
+@asynccontextmanager
+async def seeded(
+    connection: Connection, importer: Importer, settings: Settings
+) -> AsyncIterator[tuple[CatalogEntry, Follower]]:
+    """Imports a new snapshot. Yields the replica, and the follower that must run to apply the events since."""
+    host = importer.host
+    source = await open_source(connection)
+    origin = await source.describe()
+    if origin.entry.state != CatalogEntry.ACTIVE:
+        raise Unsuitable(f'the source is in the state "{state_name(origin.entry)}"')
+    if 0 < settings.quota_bytes <= origin.used_bytes:
+        raise ReplicationError(f"the quota of {settings.quota_bytes} bytes is too small for {origin.used_bytes} bytes")
+    await importer.prepare(origin.used_bytes, as_replica=True)
+    async with spooling(source, (await source.position()).header.revision + 1) as spool:
+        host.log(f"Saving a snapshot of {origin.used_bytes / 1e6:.1f} MB")
+        async with connection.snapshot() as file:
+            host.log("Importing the snapshot")
+            lineage = host.new_id() if isinstance(source, Etcd) else origin.entry.lineage
+            replica = await importer.load(file, settings, lineage, as_replica=True)
+        yield replica.entry, Follower(connection, importer.target.open(replica.entry), host, spool)
+
+
+async def verified(follower: Follower) -> None:
+    """Waits until a running follower has caught up and compared hashes."""
+    while follower.claim is None or not follower.claim.progress.verified_ms:
+        await asyncio.sleep(RETRY_S / 4)
+
+
+async def follow_named(
+    connection: Connection,
+    importer: Importer,
+    settings: Callable[[Settings | None], Settings],
+    drive: Callable[[Follower], Coroutine[Any, Any, None]],
+    *,
+    reseed: bool,
+) -> None:
+    """Follows until the promotion; `drive` runs each follower. `settings` applies the operator's to the inherited ones.
+
+    A replica is seeded if there is none, or its own source has compacted past it. Any other divergence needs `reseed`,
+    because the replica may hold the only copy of writes that the source has lost.
+    """
+    target, name, host = importer.target, importer.name, importer.host
+
+    async def delete_when_verified(old: list[CatalogEntry], follower: Follower) -> None:
+        await verified(follower)
+        for entry in old:
+            await target.delete(entry)
+        await asyncio.Future()
+
+    while True:
+        origin = await (await open_source(connection)).position()
+        replicas = await target.copies(name, CatalogEntry.REPLICA)
+        try:
+            if replicas and not reseed:
+                follower = Follower(connection, target.open(replicas[0]), host)
+                return await alongside(drive(follower), delete_when_verified(replicas[1:], follower))
+            if replicas and await is_running(target.open(replicas[0]), replicas[0]):
+                raise already_running(replicas[0])
+            inherited = replicas[0].settings if replicas else origin.entry.settings if origin.entry.name else None
+            async with seeded(connection, importer, settings(inherited)) as (_, follower):
+                return await alongside(drive(follower), delete_when_verified(replicas, follower))
+        except Overtaken as error:
+            if (await target.find(name)).entry.progress.source_cluster_id != origin.header.cluster_id:
+                raise
+            host.log(f"Seeding again: {error}")
+            reseed = True
