@@ -11,13 +11,18 @@ OPERATOR_TOKEN: Final = "kvorum-operator-token"
 ANY_EPOCH: Final = 0
 """Only for the operator service."""
 
-CLUSTER_METHODS: Final = frozenset(
+_SERVICES: Final = ("KV", "Watch", "Lease", "Auth", "Lock", "Election")
+
+METHODS: Final = frozenset(
     {
-        *(methods.MEMBER_ADD, methods.MEMBER_REMOVE, methods.MEMBER_UPDATE, methods.MEMBER_PROMOTE),
-        *(methods.MOVE_LEADER, methods.DEFRAGMENT, methods.DOWNGRADE, methods.HASH),
+        *(path for path in (*methods.UNARY, *methods.STREAMING) if any(f".{name}/" in path for name in _SERVICES)),
+        *(methods.MEMBER_LIST, methods.ALARM, methods.STATUS, methods.HASH_KV, methods.SNAPSHOT),
     }
 )
-"""Methods that a keyspace does not have."""
+"""The methods that a keyspace has. All others concern the cluster."""
+
+ROUTES: Final = "/ks"
+"""A server registers its handlers for all keyspaces under this prefix."""
 
 NAME_RULE: Final = (
     "a keyspace name has 1 to 63 lower-case letters, digits, '-', '_' or '.', and starts with a letter or digit"
@@ -43,3 +48,9 @@ def split_path(path: str) -> tuple[int, int, str] | None:
     """The ID, epoch and method of a path with that prefix."""
     match = _PATH.fullmatch(path)
     return None if match is None else (int(match[1], 16), int(match[2]), match[3])
+
+
+def route_of(path: str) -> str:
+    """The registered path that serves a request's path."""
+    parts = split_path(path)
+    return path if parts is None else ROUTES + parts[2]

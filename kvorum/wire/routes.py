@@ -5,6 +5,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
 from kvorum.errors import Code
+from kvorum.keyspaces import route_of
 from kvorum.wire.deadlines import Deadlines
 from kvorum.wire.head import Head, Rejection
 from kvorum.wire.limits import ServerLimits
@@ -159,7 +160,7 @@ class ServerShared:
 
     def find(self, path: str) -> Route | Rejection:
         """Looks up the route for a path."""
-        route = self.routes.get(path)
+        route = self.routes.get(path) or self.routes.get(route_of(path))
         if route is not None:
             return route
         service, slash, method = path.removeprefix("/").rpartition("/")

@@ -8,7 +8,8 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum import errors
-from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_refused, pack_user
 from kvorum.wire.routes import CancelReason
 
@@ -127,7 +128,7 @@ class Member:
     member_id: int
     cluster_id: int
     limits: Limits
-    calls: PendingCalls
+    calls: Calls
     term: int = 0
     leader: int = 0
     is_changing_leader: bool = False

@@ -7,19 +7,20 @@ import os
 import random
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from math import ceil
 from typing import Any, Final
 
 from kvorum import API_VERSION, errors, methods
 from kvorum.json.gateway import JsonGateway
+from kvorum.keyspaces import ROUTES
 from kvorum.methods import KEEP_ALIVE, RANGE_STREAM, SNAPSHOT, WATCH
-from kvorum.node.config import AuthTokens, MetricsDetail, TokenKind
+from kvorum.node.config import MetricsDetail
 from kvorum.node.corruption import PeerHash
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
-from kvorum.node.front.auth.tokens import MemberTokens, NoTokens, Tokens
+from kvorum.node.front.auth.providers import token_providers
 from kvorum.node.front.console.service import ConsoleService
 from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
 from kvorum.node.front.dispatch.calls import PendingCalls
@@ -30,8 +31,12 @@ from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, stream_failure_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
+from kvorum.node.front.keyspaces import router
+from kvorum.node.front.keyspaces.operators import Operators
+from kvorum.node.front.keyspaces.scope import Shared
+from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
-from kvorum.node.front.member import Limits, Member, guarded
+from kvorum.node.front.member import GuardedHandler, Limits, Member, guarded
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance, operator
 from kvorum.node.front.services.auth import Authenticator
@@ -50,10 +55,10 @@ from kvorum.node.slow_log import SlowLog
 from kvorum.node.tls import listening
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from kvorum.runtime import malloc
-from kvorum.runtime.side_thread import RunInThread, SideThread
+from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
-from kvorum.wire.routes import RequestContext
+from kvorum.wire.routes import RequestContext, Route
 from kvorum.wire.server import Server
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
@@ -108,21 +113,22 @@ class FrontProcess:
         self.states = StateQueries(links.send_control, loop.call_later)
         self.member = Member(child.member_id, child.cluster_id, limits, self.calls)
         member = self.member
-        self.deliveries = Deliveries(
-            self.member,
-            send=links.send,
+        new_deliveries = partial(
+            Deliveries,
             call_soon=loop.call_soon,
             call_later=loop.call_later,
             now=loop.time,
             random=self._random.random,
             progress_interval_s=config.watch_progress_notify_interval_s,
         )
+        self.deliveries = new_deliveries(member, send=links.send)
         self.watches = WatchService(self.deliveries)
         self._side_thread = SideThread(loop)
         ask = partial(links.send_control, Process.APPLY, Kind.BACKUP_ASK)
         self._snapshots = Snapshots(member, ask, self._side_thread.run)
         member.knows_certificates = config.client_tls is not None and config.client_tls.client_cert_auth
-        tokens = member.tokens = tokens_of(config.auth_tokens, self.calls, loop, self._side_thread.run)
+        new_tokens = token_providers(config.auth_tokens, loop.call_later, self._side_thread.run)
+        tokens = member.tokens = new_tokens(self.calls, "")
         self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
         passwords = self._password_process.passwords = PasswordQueue(config.bcrypt_cost, self._password_process)
         self._health = health.Health()
@@ -144,16 +150,24 @@ class FrontProcess:
             ),
             **health.unary(self._health),
         }
+        shared = Shared(
+            member, self.calls, self.states, passwords, self._snapshots, new_tokens, new_deliveries, self._random_id
+        )
+        self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
+        named = router.KeyspaceRouter(member, self._scopes, Operators(member, loop.call_later))
+        named_unary: dict[str, GuardedHandler] = dict.fromkeys(router.UNARY, named.unary)
+        named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.stream)
         self._handling_times = None
         if config.metrics is MetricsDetail.EXTENSIVE:
             self._handling_times = GrpcLatency(time.monotonic)
-            unary = self._handling_times.timed(unary)
+            unary, named_unary = map(self._handling_times.timed, (unary, named_unary))
         self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
             WATCH: self.watches.open,
             methods.OPERATOR_WATCH: self.watches.open_for_operator,
             RANGE_STREAM: kv.range_stream(member),
             KEEP_ALIVE: lease.keep_alive(member),
+            methods.OPERATOR_SNAPSHOT: self._snapshots.open,
             SNAPSHOT: self._snapshots.open,
             methods.OBSERVE: locks.observe,
             health.WATCH: health.watch(member, self._health),
@@ -163,6 +177,7 @@ class FrontProcess:
 
             self._traces = Traces(config.tracing, exporter(config.tracing, logger))
             unary, streams = self._traces.unary(unary), self._traces.streams(streams)
+            named_unary, named_streams = self._traces.unary(named_unary), self._traces.streams(named_streams)
         self._view = LocalMemberView(child, member, self.states)
         checks = HealthChecks(self._view, loop.call_later, limits.request_timeout_s)
         self._pages = HttpRoutes(self._view, checks, self._side_thread.run)
@@ -180,6 +195,8 @@ class FrontProcess:
                 message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
                 names_are_users=lambda: member.knows_certificates and self.calls.with_users,
             )
+        unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
+        streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
         for listener in child.listeners:
             serves = listener.serves
@@ -261,6 +278,7 @@ class FrontProcess:
                 state = MembershipState.FromString(frame.data[HEADER_BYTES:])
                 self._leaders.voters = [one.ID for one in state.members if not one.isLearner]
                 self._announcement.on_members(state)
+                self._scopes.follow()
                 if self._data_hashes is not None:
                     self._data_hashes.on_members(state)
             else:
@@ -310,6 +328,8 @@ class FrontProcess:
             self.calls.on_replies(frame.data)
         elif frame.kind == Kind.PIECES:
             self.calls.on_piece(frame.data)
+        elif frame.kind == Kind.KEYSPACE_DELIVERIES:
+            self._scopes.on_deliveries(frame.data, is_alone=is_alone)
         else:
             assert frame.kind == Kind.DELIVERIES, f"a front got a frame of kind {frame.kind}"
             self.deliveries.on_deliveries(frame.data, is_alone=is_alone)
@@ -342,6 +362,7 @@ class FrontProcess:
             self._leader_change_term = term
         self.member.term = term
         self.member.leader = leader
+        self._scopes.follow()
         self._leaders.on_leadership(leader, time.monotonic())
         self.calls.leader_reads.on_leader(leader)
         self.calls.on_leadership(is_alone=bool(is_alone))
@@ -350,11 +371,14 @@ class FrontProcess:
     def _end_leader_change(self, term: int) -> None:
         if term == self._leader_change_term:
             self.member.is_changing_leader = False
+            self._scopes.follow()
 
     def _check_leader(self) -> None:
         """Closes `hasleader` streams after too long without a leader (WP11)."""
         if self._leaders.check():
             self.watches.end_leaderless()
+            for scope in self._scopes.by_number.values():
+                scope.watches.end_leaderless()
             for stream in list(self.member.leader_streams):
                 stream.stop(errors.NO_LEADER)
             self._flush()
@@ -424,6 +448,8 @@ class FrontProcess:
         """Repeats until it is cancelled: a Lock call in flight may open its watch later."""
         while True:
             self.watches.end_all()
+            for scope in self._scopes.by_number.values():
+                scope.end_streams(errors.STOPPED)
             for stream in list(self.member.streams):
                 stream.stop(errors.STOPPED)
             self._flush()
@@ -434,6 +460,7 @@ class FrontProcess:
         self._flush()
 
     def _state(self) -> dict[str, Any]:
+        deliveries = [self.deliveries, *(scope.deliveries for scope in self._scopes.by_number.values())]
         figures: MetricValues = {
             **self._pages.figures(),
             **client_request_metrics(self.member.requests_by_version),
@@ -441,15 +468,18 @@ class FrontProcess:
             "etcd_server_request_duration_seconds": self.calls.request_s.snapshot(),
             "etcd_server_proposals_pending": self.calls.waiting_proposals,
             "etcd_server_proposals_failed_total": self.calls.failed,
-            "etcd_debugging_mvcc_watch_stream_total": len(self.deliveries.streams),
-            "etcd_debugging_mvcc_watcher_total": self.deliveries.watches,
-            "etcd_debugging_mvcc_events_total": self.deliveries.events,
+            "etcd_debugging_mvcc_watch_stream_total": sum(len(one.streams) for one in deliveries),
+            "etcd_debugging_mvcc_watcher_total": sum(one.watches for one in deliveries),
+            "etcd_debugging_mvcc_events_total": sum(one.events for one in deliveries) + self._scopes.past_events,
             "etcd_network_client_grpc_received_bytes_total": sum(s.bytes_received for s in self._servers.values()),
             "etcd_network_client_grpc_sent_bytes_total": sum(s.bytes_sent for s in self._servers.values()),
         }
         if self._handling_times is not None:
             figures |= self._handling_times.figures()
-        routes = [server.routes for server in self._servers.values()]
+        routes: list[Mapping[str, Route]] = []
+        for served in (server.routes.items() for server in self._servers.values()):
+            routes.append({path: route for path, route in served if not path.startswith(ROUTES)})
+            routes.append({path[len(ROUTES) :]: one for path, one in served if one.started and path.startswith(ROUTES)})
         if self._gateway is not None:
             figures["etcd_network_client_grpc_received_bytes_total"] += self._gateway.traffic.received_bytes
             figures["etcd_network_client_grpc_sent_bytes_total"] += self._gateway.traffic.sent_bytes
@@ -458,23 +488,6 @@ class FrontProcess:
             for name, figure in grpc_metrics(counts).items():
                 figures[name] = add(figures[name], figure) if name in figures else figure
         return {"metrics": figures}
-
-
-def tokens_of(
-    settings: AuthTokens, calls: PendingCalls, loop: asyncio.AbstractEventLoop, run_in_thread: RunInThread
-) -> Tokens:
-    """The token provider selected by --auth-token."""
-    if settings.kind is TokenKind.SIMPLE:
-        return MemberTokens(calls, loop.call_later, settings.ttl_s)
-    if settings.kind is TokenKind.NONE:
-        return NoTokens(calls)
-    from kvorum.node.front.auth.jwt_tokens import (  # lazy: slow to import and rarely needed
-        JwtTokens,
-        load_keys,
-    )
-
-    keys = load_keys(settings)
-    return JwtTokens(settings, keys, calls, call_later=loop.call_later, run_in_thread=run_in_thread, unix_s=time.time)
 
 
 def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
@@ -504,6 +517,7 @@ def main(child: ChildContext) -> None:
             (Process.APPLY, Kind.REPLIES),
             (Process.APPLY, Kind.PIECES),
             (Process.WATCH, Kind.DELIVERIES),
+            (Process.WATCH, Kind.KEYSPACE_DELIVERIES),
         ):
             links.open(sender, kind)
         return FrontProcess(child, links, logger, fail)

@@ -44,6 +44,8 @@ class Kind(IntEnum):
     ANSWERED = 15  # raft -> apply: the entry is synced and its responses were forwarded
     KEPT_ASK = 16  # apply -> raft: requests KEPT or ANSWERED for this entry
     KEYSPACE_EVENTS = 17  # apply -> watch: EVENTS of named keyspaces, in SECTIONs; an empty one: no such keyspace
+    KEYSPACE_WATCHES = 18  # front -> watch: SECTIONs by scope: a keyspace ID, then WATCHES; an empty one closes it
+    KEYSPACE_DELIVERIES = 19  # watch -> front: DELIVERIES in SECTIONs by scope
     # control
     CREDIT = 32  # receiver -> sender of a stream: (kind of the stream, bytes granted in total)
     APPLIED = 33  # apply -> raft: the store's position at startup
@@ -117,11 +119,11 @@ ANSWERS: Final = struct.Struct("<QQ?")
 """Raft index of the entry; the front, whose REPLIES follow; whether apply waits for ANSWERED."""
 FORWARD: Final = struct.Struct("<QQQ")  # FORWARDS and FORWARD_REPLIES: originating member, incarnation, front
 ENTRY_HEADER: Final = struct.Struct("<QQBxxxI")  # per entry: index, term, type, data length
-SECTION: Final = struct.Struct("<QI")  # a keyspace's ID, and the length of its payload
+SECTION: Final = struct.Struct("<QI")  # a keyspace's ID or a front's scope, and the length of its payload
 
 
 def sections(data: bytes, at: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
-    """The keyspace ID and payload of each SECTION of a frame."""
+    """The number and payload of each SECTION of a frame."""
     while at < len(data):
         keyspace_id, length = SECTION.unpack_from(data, at)
         at += SECTION.size + length

@@ -24,7 +24,18 @@ CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted
 RECONNECT_MS: Final = 5
 """A process may connect before its peer binds; ZeroMQ's default of 100 ms would delay every start."""
 
-CREDITED: Final = frozenset({Kind.ENTRIES, Kind.AHEAD, Kind.REPLIES, Kind.PIECES, Kind.EVENTS, Kind.DELIVERIES})
+CREDITED: Final = frozenset(
+    {
+        Kind.ENTRIES,
+        Kind.AHEAD,
+        Kind.REPLIES,
+        Kind.PIECES,
+        Kind.EVENTS,
+        Kind.DELIVERIES,
+        Kind.KEYSPACE_EVENTS,
+        Kind.KEYSPACE_DELIVERIES,
+    }
+)
 """The flow-controlled streams. On all others the sender limits its data in flight."""
 
 MAX_EVENTS: Final = 5

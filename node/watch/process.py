@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
@@ -16,6 +16,7 @@ from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
 from kvorum.node.links.state import answer
 from kvorum.node.processes.child import ChildContext
+from kvorum.node.watch.keyspaces import KeyspaceRegistries
 from kvorum.node.watch.registry import Registry
 from kvorum.runtime import malloc
 
@@ -26,10 +27,11 @@ PATIENCE_S: Final = 0.5
 class Watch:
     """The event loop body that drives the registry. `now` is monotonic seconds."""
 
-    def __init__(self, fronts: Iterable[int], links: Streams, now: Callable[[], float]) -> None:
+    def __init__(self, fronts: Sequence[int], links: Streams, now: Callable[[], float]) -> None:
         self._links = links
         self._now = now
         self._registry = Registry(self._ask)
+        self._named = KeyspaceRegistries(fronts, links)
         self._busy = False
         self._unconsumed_bytes = 0
         for front in fronts:
@@ -39,6 +41,7 @@ class Watch:
     def start(self) -> None:
         """Opens the event stream. Call `turn` afterwards."""
         self._links.open(Process.APPLY, Kind.EVENTS)
+        self._links.open(Process.APPLY, Kind.KEYSPACE_EVENTS)
 
     def _ask(self, payload: bytes) -> None:
         self._links.send_control(Process.APPLY, Kind.WATCH_ASK, payload)
@@ -59,6 +62,8 @@ class Watch:
         for frame in arrivals.data:
             self._on_frame(frame)
         self._busy = self._registry.turn(self._now())
+        if self._named.registries and self._named.turn(self._now()):
+            self._busy = True
         if self._unconsumed_bytes and not self._registry.has_backlog:  # credit bounds the backlog
             links.consume(Process.APPLY, Kind.EVENTS, self._unconsumed_bytes)
             self._unconsumed_bytes = 0
@@ -67,19 +72,24 @@ class Watch:
         if frame.kind == Kind.EVENTS:
             self._registry.on_events(frame.data, HEADER_BYTES)
             self._unconsumed_bytes += frame.end - frame.start
+        elif frame.kind == Kind.KEYSPACE_EVENTS:
+            self._named.on_events(frame)
+        elif frame.kind == Kind.KEYSPACE_WATCHES:
+            self._named.on_watches(frame)
         else:
             assert frame.kind == Kind.WATCHES, f"watch got a frame of kind {frame.kind}"
             self._registry.on_watches(frame.sender, frame.data, HEADER_BYTES)
 
     def _state(self) -> dict[str, Any]:
         registry = self._registry
+        registries = [registry, *self._named.registries.values()]
         return {
             "revision": registry.revision,
             "registrations": registry.watchers,
             "pending_bytes": registry.pending_bytes,
             "metrics": {
-                "etcd_debugging_mvcc_slow_watcher_total": registry.behind,
-                "etcd_debugging_mvcc_pending_events_total": registry.pending_events,
+                "etcd_debugging_mvcc_slow_watcher_total": sum(one.behind for one in registries),
+                "etcd_debugging_mvcc_pending_events_total": sum(one.pending_events for one in registries),
             },
         }
 

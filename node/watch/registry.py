@@ -96,6 +96,27 @@ class Registry:
         """Registers a front by process number. `is_open` and `send` use its DELIVERIES stream."""
         self._fronts[number] = FrontWatches(number, Outbox(is_open, send))
 
+    def remove_front(self, number: int) -> None:
+        """Cancels all registrations of a front."""
+        for watcher in list(self._fronts.pop(number).watchers.values()):
+            self._forget(watcher)
+
+    def resize(self, ring_bytes: int) -> None:
+        """Changes the limit of the ring buffer."""
+        self._ring.limit_bytes = ring_bytes
+        self._ring.evict()
+
+    def close(self) -> None:
+        """Breaks all reference cycles."""
+        for number in list(self._fronts):
+            self.remove_front(number)
+        self._work = None
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether it has no fronts, and expects nothing from apply."""
+        return not (self._fronts or self._wants_events or self._marker_request or self._history_request)
+
     @property
     def behind(self) -> int:
         """The number of unsynced registrations."""

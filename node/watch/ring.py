@@ -52,19 +52,24 @@ class Ring:
         if not has_prev:
             self.first_with_prev = entry[0] + 1
         if self.size_bytes > self.limit_bytes:
-            sizes = self._sizes
-            size = self.size_bytes
-            while size > self.limit_bytes:
-                size -= sizes[gone]
-                entries[gone] = (0, [])
-                gone += 1
-                self.first += 1
-            self.size_bytes = size
-            if gone >= _TRIM:
-                del entries[:gone], sizes[:gone]
-                gone = 0
-            self._gone = gone
-            self.first_with_prev = max(self.first_with_prev, self.first)
+            self.evict()
+
+    def evict(self) -> None:
+        """Drops the oldest revisions above `limit_bytes`."""
+        entries, gone = self._entries, self._gone
+        sizes = self._sizes
+        size = self.size_bytes
+        while size > self.limit_bytes:
+            size -= sizes[gone]
+            entries[gone] = (0, [])
+            gone += 1
+            self.first += 1
+        self.size_bytes = size
+        if gone >= _TRIM:
+            del entries[:gone], sizes[:gone]
+            gone = 0
+        self._gone = gone
+        self.first_with_prev = max(self.first_with_prev, self.first)
 
     def first_for(self, wants_prev: bool) -> int:
         """The oldest revision that the ring can serve to such a watcher."""

@@ -21,7 +21,7 @@ from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.config import AuthTokens
 from kvorum.node.front.auth.tokens import Found, answer_with
-from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, pack_user
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.side_thread import RunInThread
@@ -119,18 +119,25 @@ def _read(path: str) -> bytes:
 
 
 class JwtTokens:
-    """The JWT implementation of Tokens. `unix_s` is the clock for expiry."""
+    """The JWT implementation of Tokens. `unix_s` is the clock for expiry.
+
+    A named keyspace's tokens claim its `keyspace`, and have another claim for the user, so that the default keyspace
+    and earlier releases reject them.
+    """
 
     def __init__(
         self,
         settings: AuthTokens,
         keys: JwtKeys,
-        calls: PendingCalls,
+        calls: Calls,
         *,
         call_later: CallLater,
         run_in_thread: RunInThread,
         unix_s: Callable[[], float],
+        keyspace: str = "",
     ) -> None:
+        self._claims = {"keyspace": keyspace} if keyspace else {}
+        self._user_claim = "keyspace_user" if keyspace else "username"
         self._settings = settings
         self._keys = keys
         self._calls = calls
@@ -150,7 +157,9 @@ class JwtTokens:
             claims = jwt.decode(
                 text, self._keys.checking, algorithms=[self._settings.sign_method], options=_NOT_LOOKED_AT
             )
-            name, revision = claims["username"], claims["revision"]
+            name, revision = claims[self._user_claim], claims["revision"]
+            if self._claims and claims["keyspace"] != self._claims["keyspace"]:
+                raise ValueError("the token is for another keyspace")
             left_s = claims.get("exp", math.inf) - self._unix_s()
             if type(name) is not str or type(revision) not in (int, float) or not 0 <= revision < 1 << 64:
                 raise ValueError("invalid claim type")
@@ -175,8 +184,8 @@ class JwtTokens:
         if signing is None:
             done(VERIFY_ONLY)
             return
-        claims = {"username": name, "revision": revision, "exp": int(self._unix_s() + self._settings.ttl_s)}
+        claims = {self._user_claim: name, "revision": revision, "exp": int(self._unix_s() + self._settings.ttl_s)}
         self._run_in_thread(
-            lambda: jwt.encode(claims, signing, self._settings.sign_method),
+            lambda: jwt.encode({**claims, **self._claims}, signing, self._settings.sign_method),
             lambda text: answer_with(text, self._calls, done),
         )

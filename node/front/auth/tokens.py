@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
@@ -50,7 +50,7 @@ class NoTokens:
 
     epoch = 0
 
-    def __init__(self, calls: PendingCalls) -> None:
+    def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
     def find(self, _text: str) -> None:
@@ -72,7 +72,7 @@ class MemberTokens:
     """
 
     def __init__(
-        self, calls: PendingCalls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
+        self, calls: Calls, call_later: CallLater, ttl_s: float, choose: Callable[[str], str] = secrets.choice
     ) -> None:
         """`choose` picks a letter and must be cryptographically secure."""
         self.epoch = 0
@@ -161,7 +161,7 @@ class CallbackSink:
         self._done(Status(code, text))
 
 
-def look_up(calls: PendingCalls, op: Op, body: bytes, flags: int, done: Found) -> None:
+def look_up(calls: Calls, op: Op, body: bytes, flags: int, done: Found) -> None:
     """A read that authenticates a client, retried when the leader changes.
 
     The Go client retries neither a login nor a write that fails with `leader changed`, and a failed login cancels the
@@ -177,7 +177,7 @@ def look_up(calls: PendingCalls, op: Op, body: bytes, flags: int, done: Found) -
     calls.read(CallbackSink(on_response), 0, op, body, flags)
 
 
-def answer_with(token: str, calls: PendingCalls, done: Callable[[bytes | Status], None]) -> None:
+def answer_with(token: str, calls: Calls, done: Callable[[bytes | Status], None]) -> None:
     """Builds an AuthenticateResponse for a token issued by the front, with the header of an AuthStatus reply."""
 
     def on_status(reply: bytes | Status) -> None:

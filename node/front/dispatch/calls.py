@@ -27,6 +27,7 @@ from kvorum.node.links.requests import (
     DEFERRED,
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
+    IN_KEYSPACE,
     MORE,
     OP_AT,
     PIECE,
@@ -139,6 +140,8 @@ class PendingCalls:
         """The error for clients while the keyspace is not active, reported in the same way."""
         self.on_state: Callable[[], None] = lambda: None
         """Called when `rejection` has changed."""
+        self.on_keyspace: Callable[[bytes], None] = lambda _notice: None
+        """Receives the ACCESS and ADDRESS of a named keyspace."""
         self._auth_reported = False
         self.leader_reads = LeaseForwarder(
             self,
@@ -194,7 +197,7 @@ class PendingCalls:
         """The number of proposals sent after the last completed one, for metrics."""
         return self._next_proposal - self._sent_proposals[0][1] if self._sent_proposals else len(self._records)
 
-    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
+    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
         """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
         if user and user[0] == REFUSED:
             _fail_refused(sink, token, user)
@@ -217,7 +220,9 @@ class PendingCalls:
             gathered_bytes = 0
         if op is not PUT:  # identity check: comparing values would add 0.03 us to every put
             self._others.append(op)
-        if user:
+        if address:
+            record = pack_record(op, body, user, address)
+        elif user:
             record = RECORD.pack(len(user) + size, op, AUTHENTICATED, len(user)) + user + body
         else:
             record = RECORD.pack(size, op, 0, 0) + body
@@ -229,7 +234,9 @@ class PendingCalls:
         elif len(records) == pace.wanted:
             self._send_proposals()
 
-    def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
+    def propose_urgently(
+        self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b""
+    ) -> None:
         """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
         if user and user[0] == REFUSED:
             _fail_refused(sink, token, user)
@@ -241,7 +248,7 @@ class PendingCalls:
         if self._records:
             self._send_proposals()
         self._proposals_at = self.now()
-        record = pack_record(op, body, user)
+        record = pack_record(op, body, user, address)
         self._waiting[self._next_proposal] = (sink, token, True, record, self._proposals_at)
         self._records.append(record)
         self._records_bytes = len(body)
@@ -254,7 +261,9 @@ class PendingCalls:
         sent = [batch[0][0] for batch in (self._overtaken, self._sent_proposals) if batch]
         return min(sent) if sent else None
 
-    def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+    def read(
+        self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+    ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
         if len(self._waiting) >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
@@ -263,7 +272,9 @@ class PendingCalls:
         if not pace.is_set:
             self._reads_at = self.now()
         sequence = self._next_read + len(self._reads)
-        if user:
+        if user or address:
+            if address:
+                flags, user = flags | IN_KEYSPACE, address + user
             record = READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
         else:
             record = READ.pack(len(body), op, flags, 0, sequence) + body
@@ -373,7 +384,9 @@ class PendingCalls:
                         self._large.on_reply(sequence, call, body)
             elif code & MORE:
                 call = waiting.get(sequence)
-                if sequence == USERS_SEQUENCE:
+                if sequence == USERS_SEQUENCE and length > ACCESS.size:
+                    self.on_keyspace(body)
+                elif sequence == USERS_SEQUENCE:
                     self._auth_reported = True
                     self._set_access(*ACCESS.unpack(body))
                 elif call is not None and not body:  # applied; the response may take long (C7)

@@ -14,7 +14,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.slow_log import METHODS
 from kvorum.node.links.frames import Kind, Process
-from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, Op, pack_read
+from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, Op, pack_read
 
 if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
@@ -75,7 +75,9 @@ class LeaseForwarder:
     def __len__(self) -> int:
         return len(self._asks)
 
-    def ask(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+    def ask(
+        self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+    ) -> None:
         """Queries the leader on behalf of `user`. The sink gets the response.
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
@@ -83,6 +85,8 @@ class LeaseForwarder:
         if len(self._asks) >= MAX_REQUESTS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
+        if address:
+            flags, user = flags | IN_KEYSPACE, address + user
         number = self._next
         self._next += 1
         now = self._now()

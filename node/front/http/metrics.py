@@ -8,6 +8,7 @@ from typing import Final, Protocol
 from kvorum import __version__
 from kvorum.errors import CODE_NAMES
 from kvorum.json.routes import METHODS
+from kvorum.methods import HEALTH_WATCH, OPERATOR_SNAPSHOT, OPERATOR_WATCH
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
 
@@ -72,7 +73,9 @@ def grpc_type(path: str) -> str:
     route = METHODS.get(path)
     if route is not None:
         return GRPC_TYPES[route.client_streaming, route.server_streaming]
-    return "server_stream" if path == "/grpc.health.v1.Health/Watch" else "unary"
+    if path == OPERATOR_WATCH:
+        return GRPC_TYPES[True, True]
+    return "server_stream" if path in (HEALTH_WATCH, OPERATOR_SNAPSHOT) else "unary"
 
 
 def client_request_metrics(counts: Mapping[tuple[str, str], int]) -> MetricValues:

@@ -16,7 +16,8 @@ from kvorum import errors
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
 from kvorum.node.front.auth.tokens import Tokens, look_up
-from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+from kvorum.node.front.dispatch.calls import Sink
+from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed, too_large
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
@@ -162,7 +163,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
 class Authenticator:
     """The Authenticate service. An unknown user takes as long to reject as a wrong password."""
 
-    def __init__(self, calls: PendingCalls, tokens: Tokens, passwords: PasswordQueue) -> None:
+    def __init__(self, calls: Calls, tokens: Tokens, passwords: PasswordQueue) -> None:
         self.calls = calls
         self.tokens = tokens
         self.passwords = passwords

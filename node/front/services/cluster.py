@@ -67,7 +67,20 @@ def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> 
     def named(request: Any) -> MemberChange:
         return MemberChange(ID=request.ID)
 
-    def member_list(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    methods = {
+        "MemberAdd": changes(MemberAddRequest, Op.MEMBER_ADD, added),
+        "MemberRemove": changes(MemberRemoveRequest, Op.MEMBER_REMOVE, named),
+        "MemberUpdate": changes(MemberUpdateRequest, Op.MEMBER_UPDATE, updated),
+        "MemberPromote": changes(MemberPromoteRequest, Op.MEMBER_PROMOTE, named),
+    }
+    guards = {f"/etcdserverpb.Cluster/{name}": guarded(member, handler) for name, handler in methods.items()}
+    return {**guards, "/etcdserverpb.Cluster/MemberList": member_list(member)}
+
+
+def member_list(member: Member) -> GuardedHandler:
+    """MemberList, which named keyspaces also have."""
+
+    def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:
             request = MemberListRequest.FromString(message)
         except DecodeError as error:
@@ -76,14 +89,7 @@ def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> 
             flags = LINEARIZABLE if request.linearizable else 0
             member.calls.read(sink, token, Op.MEMBER_LIST, message, flags, caller.user)
 
-    methods = {
-        "MemberAdd": changes(MemberAddRequest, Op.MEMBER_ADD, added),
-        "MemberRemove": changes(MemberRemoveRequest, Op.MEMBER_REMOVE, named),
-        "MemberUpdate": changes(MemberUpdateRequest, Op.MEMBER_UPDATE, updated),
-        "MemberPromote": changes(MemberPromoteRequest, Op.MEMBER_PROMOTE, named),
-        "MemberList": member_list,
-    }
-    return {f"/etcdserverpb.Cluster/{name}": guarded(member, handler) for name, handler in methods.items()}
+    return guarded(member, handle)
 
 
 def peer_urls(texts: Iterable[str]) -> list[Url]:

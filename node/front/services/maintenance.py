@@ -9,17 +9,20 @@ import re
 from functools import partial
 from typing import Any, Final
 
+from google.protobuf import text_format
 from google.protobuf.message import DecodeError
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.methods import STATUS
+from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import LINEARIZABLE, Op
+from kvorum.node.links.requests import LINEARIZABLE, OWN, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
+from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     DefragmentRequest,
@@ -42,7 +45,7 @@ VERSION: Final = re.compile(
 """A semantic version; the patch number and what follows it are optional."""
 
 
-def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
+def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, GuardedHandler]:
     """The unary methods of etcdserverpb.Maintenance by path."""
     calls = member.calls
 
@@ -76,10 +79,14 @@ def unary(member: Member, states: StateQueries) -> dict[str, GuardedHandler]:
 
         def done(answers: States) -> None:
             calls.slow_calls.ended(sink, STATUS, calls.now() - began_s)
-            if Process.RAFT in answers and Process.APPLY in answers:
-                sink.reply(token, status_response(answers[Process.RAFT], answers[Process.APPLY]))
-            else:
+            if Process.RAFT not in answers or Process.APPLY not in answers:
                 sink.fail(token, *errors.TIMEOUT)
+                return
+            response = status_response(answers[Process.RAFT], answers[Process.APPLY])
+            if in_keyspace:
+                calls.read(CallbackSink(partial(_keyspace_status, sink, token, response)), 0, Op.DESCRIBE, b"", 0, OWN)
+            else:
+                sink.reply(token, response)
 
         ask = partial(states.ask, {Process.RAFT, Process.APPLY}, done)
         if_allowed(member, caller, Op.IS_USER, sink, token, ask)
@@ -133,6 +140,22 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     response.errors.extend(apply["alarms"])
     response.errors.extend(filter(None, storage_errors(raft, apply)))
     return response.SerializeToString()
+
+
+def _keyspace_status(sink: Sink, token: int, of_member: bytes, described: bytes | Status) -> None:
+    """Responds with a named keyspace's own revision, sizes and alarms."""
+    if isinstance(described, Status):
+        sink.fail(token, *described)
+        return
+    response, keyspace = StatusResponse.FromString(of_member), Description.FromString(described)
+    response.header.revision = keyspace.header.revision
+    response.dbSize = response.dbSizeInUse = keyspace.used_bytes
+    response.dbSizeQuota = keyspace.quota_bytes or -1
+    response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
+    response.errors.extend(
+        text_format.MessageToString(one, as_one_line=True).replace(": ", ":") for one in keyspace.alarms
+    )
+    sink.reply(token, response.SerializeToString())
 
 
 def read_target(version: str) -> str | None:

@@ -12,7 +12,7 @@ from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Caller, GuardedHandler, Member, guarded, too_large
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, Op
-from kvorum.pb.operator_pb2 import ChangeRequest, DescribeRequest, ReplicateRequest
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, DescribeRequest, ListRequest, ReplicateRequest
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
 
@@ -43,5 +43,7 @@ def unary(member: Member) -> dict[str, GuardedHandler]:
         methods.OPERATOR_CHANGE: (ChangeRequest, Op.CATALOG_CHANGE),
         methods.OPERATOR_REPLICATE: (ReplicateRequest, Op.REPLICATE),
         methods.OPERATOR_HASH_KV: (HashKVRequest, Op.HASH_KV),
+        methods.OPERATOR_LIST: (ListRequest, Op.KEYSPACE_LIST),
+        methods.OPERATOR_CREATE: (CreateRequest, Op.KEYSPACE_CREATE),
     }
     return {path: guarded(member, partial(handle, *row)) for path, row in table.items()}

@@ -26,6 +26,10 @@ from kvorum.runtime.side_thread import RunInThread
 MAX_SNAPSHOTS: Final = 16
 """Limit on concurrent snapshots; each can pin a copy of the store on disk for as long as its client likes."""
 
+RESERVED: Final = 4
+MAX_PER_KEYSPACE: Final = 2
+"""So that tenants cannot block the cluster's backups, nor one tenant the others'."""
+
 BLOB_BYTES: Final = 32 << 10
 PIECE_BYTES: Final = 8 * BLOB_BYTES
 """Size of each read, done in a thread."""
@@ -55,16 +59,19 @@ class Snapshots:
         self._asked = 0
         self._waiting: dict[int, SnapshotCall] = {}
 
-    def open(self, stream: Any, head: AnyHead) -> SnapshotCall | None:
-        """Opens a call; a learner serves it, too (M25)."""
-        caller = admit(self.member, head, "stream")
+    def open(
+        self, stream: Any, head: AnyHead, member: Member | None = None, keyspace_id: int = 0
+    ) -> SnapshotCall | None:
+        """Opens a call, by default for the whole cluster; a learner serves it, too (M25)."""
+        member = member or self.member
+        caller = admit(member, head, "stream")
         if not isinstance(caller, Caller):
             stream.end(*caller)
             return None
-        call = SnapshotCall(self, stream, identified(caller, head, stream))
-        self.member.streams[call] = None
+        call = SnapshotCall(self, stream, identified(caller, head, stream), member, keyspace_id)
+        member.streams[call] = None
         if caller.needs_leader:
-            self.member.leader_streams[call] = None
+            member.leader_streams[call] = None
         return call
 
     def ask(self, call: SnapshotCall) -> None:
@@ -72,7 +79,7 @@ class Snapshots:
         self.in_flight += 1
         self._asked += 1
         self._waiting[self._asked] = call
-        self._ask(BACKUP_ASK.pack(self._asked, 0))
+        self._ask(BACKUP_ASK.pack(self._asked, call.keyspace_id))
 
     def on_answer(self, data: bytes, at: int) -> None:
         """The payload of a BACKUP frame begins at `data[at]`."""
@@ -88,7 +95,9 @@ class Snapshots:
 class SnapshotCall:
     """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
-    def __init__(self, service: Snapshots, stream: Any, caller: Caller) -> None:
+    def __init__(self, service: Snapshots, stream: Any, caller: Caller, member: Member, keyspace_id: int) -> None:
+        self._member = member
+        self.keyspace_id = keyspace_id
         self._service = service
         self._caller = caller
         self._stream = stream
@@ -108,15 +117,16 @@ class SnapshotCall:
             self._end(*unmarshal_error(error))
             return
         self._asked = True
-        identify(self._service.member, self._caller, self._on_user)
+        identify(self._member, self._caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
-        permit(self._service.member, user, Op.IS_ROOT, b"", self._ask, self._end)
+        permit(self._member, user, Op.IS_ROOT, b"", self._ask, self._end)
 
     def _ask(self) -> None:
         if self._ended:
             return
-        if self._service.in_flight >= MAX_SNAPSHOTS:
+        own = sum(isinstance(stream, SnapshotCall) for stream in self._member.streams) if self.keyspace_id else 0
+        if self._service.in_flight >= MAX_SNAPSHOTS - RESERVED * bool(own) or own > MAX_PER_KEYSPACE:
             self._end(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._service.ask(self)
@@ -183,8 +193,8 @@ class SnapshotCall:
     def _forget(self) -> None:
         """Releases the call; nothing more is sent."""
         self._ended = True
-        self._service.member.streams.pop(self, None)
-        self._service.member.leader_streams.pop(self, None)
+        self._member.streams.pop(self, None)
+        self._member.leader_streams.pop(self, None)
         if not self._reading:
             self._close()
 

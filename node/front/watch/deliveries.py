@@ -166,13 +166,20 @@ class Deliveries:
             self._items.clear()
             self._send(Process.WATCH, Kind.WATCHES, payload)
 
+    def close(self) -> None:
+        """Drops the pending requests and timers, after all streams were closed."""
+        self._items.clear()
+        self._asked.clear()
+        self._ticks.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+
     # deliveries from the watch process
 
-    def on_deliveries(self, data: bytes, *, is_alone: bool) -> None:
+    def on_deliveries(self, data: bytes, *, is_alone: bool, at: int = HEADER_BYTES) -> None:
         """Handles a DELIVERIES frame; the caller then flushes once. `is_alone`: no other frame arrived with it."""
         total = len(data)
-        lone_bytes = total - HEADER_BYTES - ITEM_BYTES if is_alone else -1
-        at = HEADER_BYTES
+        lone_bytes = total - at - ITEM_BYTES if is_alone else -1
         unpack = ITEM.unpack_from
         while at < total:
             item, count, events, size, revision = unpack(data, at)

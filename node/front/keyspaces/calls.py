@@ -1,0 +1,48 @@
+"""Addresses a front's requests to one named keyspace. They share their batches with all other requests."""
+
+from __future__ import annotations
+
+from kvorum import errors
+from kvorum.errors import Status
+from kvorum.keyspaces import ANY_EPOCH
+from kvorum.node.front.dispatch.calls import PendingCalls, Sink
+from kvorum.node.links.requests import ADDRESS, OWN
+
+
+class KeyspaceCalls:
+    """See `Calls`. With ANY_EPOCH the caller is the operator, who has full access."""
+
+    def __init__(self, calls: PendingCalls, keyspace_id: int, epoch: int) -> None:
+        self._calls = calls
+        self._address = ADDRESS.pack(keyspace_id, epoch)
+        self._user = OWN if epoch == ANY_EPOCH else b""
+        self.now = calls.now
+        self.slow_calls = calls.slow_calls
+        self.with_users = False
+        self.rejection: Status | None = None
+
+    @property
+    def leader_reads(self) -> KeyspaceCalls:
+        return self
+
+    @property
+    def next_read(self) -> int:
+        return self._calls.next_read
+
+    def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
+        self._calls.propose(sink, token, op, body, self._user or user, self._address)
+
+    def propose_urgently(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
+        self._calls.propose_urgently(sink, token, op, body, self._user or user, self._address)
+
+    def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._calls.read(sink, token, op, body, flags, self._user or user, self._address)
+
+    def ask(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._calls.leader_reads.ask(sink, token, op, body, flags, self._user or user, self._address)
+
+    def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+        sink.fail(token, *errors.NOT_IN_KEYSPACE)
+
+    def credit_stream(self, sequence: int, *, goes_on: bool) -> None:
+        self._calls.credit_stream(sequence, goes_on=goes_on)

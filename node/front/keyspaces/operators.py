@@ -1,0 +1,76 @@
+"""Checks that a caller of /ks/ has the root role in the default keyspace, and caches the result briefly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.errors import Status
+from kvorum.node.front.member import BEARER, Caller, Member, identify, permit
+from kvorum.node.links.requests import Op
+from kvorum.timers import CallLater
+
+PERIOD_S: Final = 1.0
+"""A credential in use is checked again this often, so a revoked one works for at most twice as long."""
+
+Credential = tuple[tuple[str | bytes, ...] | None, str | None]
+"""The values of the token's metadata field, and the certificate's common name."""
+
+Checked = Callable[[Status | None], None]
+
+
+class Operators:
+    """`member` is that of the default keyspace."""
+
+    def __init__(self, member: Member, call_later: CallLater) -> None:
+        self._member = member
+        self._call_later = call_later
+        self._recent: set[Credential] = set()
+        self._older: set[Credential] = set()
+        self._checking: dict[Credential, list[Checked]] = {}
+        self._has_timer = False
+
+    def knows(self, credential: Credential) -> bool:
+        """Whether the credential was recently found valid."""
+        if credential in self._recent:
+            return True
+        if credential in self._older and credential not in self._checking:
+            self.check(credential, lambda _status: None)
+        return credential in self._older
+
+    def check(self, credential: Credential, done: Checked) -> None:
+        """Gives `done` the error, or None; possibly synchronously."""
+        waiting = self._checking.setdefault(credential, [])
+        waiting.append(done)
+        if len(waiting) > 1:
+            return
+        tokens, name = credential
+        caller = Caller(token=str(tokens[0]).removeprefix(BEARER)) if tokens else Caller(common_name=name)
+
+        def on_user(user: bytes) -> None:
+            permit(
+                self._member,
+                user,
+                Op.IS_ROOT,
+                b"",
+                lambda: self._finish(credential, None),
+                lambda code, text: self._finish(credential, Status(code, text)),
+            )
+
+        identify(self._member, caller, on_user)
+
+    def _finish(self, credential: Credential, status: Status | None) -> None:
+        self._older.discard(credential)
+        if status is None:
+            self._recent.add(credential)
+            if not self._has_timer:
+                self._has_timer = True
+                self._call_later(PERIOD_S, self._age)
+        for done in self._checking.pop(credential):
+            done(status)
+
+    def _age(self) -> None:
+        self._older, self._recent = self._recent, set()
+        self._has_timer = bool(self._older)
+        if self._has_timer:
+            self._call_later(PERIOD_S, self._age)

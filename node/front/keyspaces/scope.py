@@ -1,0 +1,128 @@
+"""A scope: the front's services for one keyspace at one epoch, or for its operators."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple
+
+from kvorum import keyspaces, methods
+from kvorum.errors import Status
+from kvorum.node.front.auth.passwords import PasswordQueue
+from kvorum.node.front.auth.tokens import Tokens
+from kvorum.node.front.dispatch.calls import PendingCalls
+from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
+from kvorum.node.front.member import Member, guarded
+from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
+from kvorum.node.front.services.locks import LockService
+from kvorum.node.front.services.snapshots import Snapshots
+from kvorum.node.front.watch.deliveries import Deliveries
+from kvorum.node.front.watch.service import WatchService
+from kvorum.node.links.requests import OWN, REJECTIONS
+from kvorum.node.links.state import StateQueries
+
+OPERATOR_UNARY: Final = (
+    methods.OPERATOR_DESCRIBE,
+    methods.OPERATOR_CHANGE,
+    methods.OPERATOR_REPLICATE,
+    methods.OPERATOR_HASH_KV,
+)
+OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
+
+
+class Shared(NamedTuple):
+    """The parts of a front that all scopes use. `new_deliveries` takes a Member and `send`."""
+
+    member: Member
+    calls: PendingCalls
+    states: StateQueries
+    passwords: PasswordQueue
+    snapshots: Snapshots
+    new_tokens: Callable[[Calls, str], Tokens]
+    new_deliveries: Callable[..., Deliveries]
+    random_id: Callable[[], int]
+
+
+class _OperatorTokens:
+    """See TokenOwners. The router has checked the token."""
+
+    epoch = 0
+
+    def find(self, _text: str) -> bytes:
+        return OWN
+
+    def ask(self, _text: str, done: Callable[[bytes | Status], None]) -> None:
+        done(OWN)
+
+
+class Scope:
+    """`number` is never reused in a front. `send` takes the payloads for the watch process."""
+
+    def __init__(
+        self, shared: Shared, keyspace_id: int, epoch: int, number: int, send: Callable[[bytes], None]
+    ) -> None:
+        self.keyspace_id, self.epoch, self.number = keyspace_id, epoch, number
+        self.is_operator = epoch == keyspaces.ANY_EPOCH
+        self.was_used = True
+        self._shared = shared
+        calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
+        self._tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
+        owners = _OperatorTokens() if self.is_operator else self._tokens
+        self.member = replace(shared.member, calls=calls, tokens=owners, knows_certificates=False, streams={}, seen={})
+        self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
+        self.watches = WatchService(self.deliveries)
+
+    def set_access(self, with_users: bool, state: int) -> None:
+        """Takes the fields of an ACCESS."""
+        self.member.calls.with_users = with_users or self.is_operator
+        self.member.calls.rejection = REJECTIONS.get(state)
+
+    def follow(self, member: Member) -> None:
+        """Takes over the cluster's state."""
+        own = self.member
+        own.term, own.leader, own.is_learner = member.term, member.leader, member.is_learner
+        own.is_changing_leader = member.is_changing_leader
+
+    def handler(self, method: str) -> Callable[..., Any]:
+        """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
+        member, shared = self.member, self._shared
+        match method.rpartition("/")[0].rpartition(".")[2], method:
+            case _, methods.SNAPSHOT | methods.OPERATOR_SNAPSHOT:
+                return partial(shared.snapshots.open, member=member, keyspace_id=self.keyspace_id)
+            case _, methods.WATCH:
+                return self.watches.open
+            case _, methods.OPERATOR_WATCH:
+                return self.watches.open_for_operator
+            case _, methods.RANGE_STREAM:
+                return kv.range_stream(member)
+            case _, methods.KEEP_ALIVE:
+                return lease.keep_alive(member)
+            case _, methods.OBSERVE:
+                return self._locks.observe
+            case _, methods.AUTHENTICATE:
+                return guarded(member, auth.Authenticator(member.calls, self._tokens, shared.passwords).authenticate)
+            case _, methods.MEMBER_LIST:
+                return cluster.member_list(member)
+            case "KV", _:
+                return kv.unary(member)[method]
+            case "Lease", _:
+                return lease.unary(member, shared.random_id)[method]
+            case "Auth", _:
+                return auth.unary(member, shared.passwords)[method]
+            case "Maintenance", _:
+                return maintenance.unary(member, shared.states, in_keyspace=True)[method]
+            case "Operator", _:
+                return operator.unary(member)[method]
+        return self._locks.unary()[method]
+
+    @cached_property
+    def _locks(self) -> LockService:
+        return LockService(self.member, self.watches, self._shared.random_id)
+
+    def end_streams(self, status: Status) -> None:
+        """Closes all streams."""
+        self.watches.end_all(status)
+        for stream in list(self.member.streams):
+            stream.stop(status)

@@ -1,0 +1,152 @@
+"""The life cycle of a front's scopes, and their shared link to the watch process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from kvorum import errors
+from kvorum.errors import Status
+from kvorum.keyspaces import ANY_EPOCH
+from kvorum.node.front.auth.tokens import look_up
+from kvorum.node.front.dispatch.calls import Send
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
+from kvorum.node.front.keyspaces.scope import Scope, Shared
+from kvorum.node.front.watch.deliveries import MAX_OWED_BYTES
+from kvorum.node.links.frames import SECTION, Kind, Process, sections
+from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, REJECTIONS, Op
+from kvorum.timers import CallLater, CallSoon
+
+IDLE_S: Final = 30.0
+"""A scope without calls and streams for at least this long is dropped."""
+
+Address = tuple[int, int]
+Opened = Callable[[Scope | Status], None]
+
+
+class Scopes:
+    """A scope exists only for a keyspace that apply has confirmed."""
+
+    def __init__(self, shared: Shared, send: Send, call_soon: CallSoon, call_later: CallLater) -> None:
+        self._shared = shared
+        self._send = send
+        self._call_soon = call_soon
+        self._call_later = call_later
+        self.by_number: dict[int, Scope] = {}
+        self.handlers: dict[str, tuple[Scope, Callable[..., Any]]] = {}
+        """By request path."""
+        self.past_events = 0
+        """Events that dropped scopes have sent."""
+        self._by_address: dict[Address, Scope] = {}
+        self._paths: dict[Scope, list[str]] = {}
+        self._opening: dict[Address, list[Opened]] = {}
+        self._notices: dict[Address, bytes] = {}  # received while opening
+        self._sections: list[bytes] = []
+        self._last_number = 0
+        self._has_timer = False
+        shared.calls.on_keyspace = self._on_notice
+
+    def open(self, address: Address, done: Opened) -> None:
+        """Gives `done` the scope or an error, possibly synchronously."""
+        if address in self._by_address:
+            done(self._by_address[address])
+        elif address in self._opening:
+            self._opening[address].append(done)
+        else:
+            self._opening[address] = [done]
+            look_up(
+                KeyspaceCalls(self._shared.calls, *address),
+                Op.ACCESS,
+                b"",
+                LINEARIZABLE,
+                partial(self._on_access, address),
+            )
+
+    def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
+        """A scope's handler, which `handlers` then holds."""
+        if path not in self.handlers:
+            self.handlers[path] = scope, scope.handler(method)
+            self._paths[scope].append(path)
+        scope.was_used = True
+        return self.handlers[path][1]
+
+    def _on_access(self, address: Address, reply: bytes | Status) -> None:
+        # A notice may overtake the reply. If it is the older one, another follows.
+        notice = self._notices.pop(address, None)
+        result: Scope | Status
+        if isinstance(reply, Status):
+            result = reply
+        else:
+            with_users, state = ACCESS.unpack_from(notice or reply)
+            result = _ending(address[1], state) or self._add(address, with_users, state)
+        for done in self._opening.pop(address):
+            done(result)
+
+    def _add(self, address: Address, with_users: bool, state: int) -> Scope:
+        number = self._last_number = self._last_number + 1
+        scope = Scope(self._shared, *address, number, partial(self._to_watch, number, address[0].to_bytes(8)))
+        scope.set_access(with_users, state)
+        self.by_number[number] = self._by_address[address] = scope
+        self._paths[scope] = []
+        scope.deliveries.max_owed_bytes = MAX_OWED_BYTES // len(self.by_number)
+        if not self._has_timer:
+            self._has_timer = True
+            self._call_later(IDLE_S, self._sweep)
+        return scope
+
+    def _on_notice(self, notice: bytes) -> None:
+        with_users, state = ACCESS.unpack_from(notice)
+        keyspace_id, epoch = ADDRESS.unpack_from(notice, ACCESS.size)
+        for address in ((keyspace_id, epoch), (keyspace_id, ANY_EPOCH)):
+            if address in self._opening:
+                self._notices[address] = notice
+        for scope in [one for one in self.by_number.values() if one.keyspace_id == keyspace_id]:
+            scope.set_access(with_users, state)
+            if status := _ending(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
+                self._drop(scope, status)
+
+    def _drop(self, scope: Scope, status: Status) -> None:
+        scope.member.calls.rejection = status  # for a lock that is between two steps
+        scope.end_streams(status)
+        scope.deliveries.close()
+        self.past_events += scope.deliveries.events
+        self._to_watch(scope.number, b"", b"")
+        del self.by_number[scope.number], self._by_address[scope.keyspace_id, scope.epoch]
+        for path in self._paths.pop(scope):
+            del self.handlers[path]
+
+    def _sweep(self) -> None:
+        for scope in list(self.by_number.values()):
+            was_used, scope.was_used = scope.was_used, bool(scope.member.streams or scope.deliveries.streams)
+            scope.deliveries.max_owed_bytes = MAX_OWED_BYTES // len(self.by_number)
+            if not was_used and not scope.was_used:
+                self._drop(scope, errors.STOPPED)
+        self._call_later(IDLE_S, self._sweep)
+
+    def follow(self) -> None:
+        """Call it after a change of the leader or the membership."""
+        for scope in self.by_number.values():
+            scope.follow(self._shared.member)
+
+    def on_deliveries(self, data: bytes, *, is_alone: bool) -> None:
+        """Takes a KEYSPACE_DELIVERIES frame."""
+        parts = list(sections(data))
+        for number, payload in parts:
+            if (scope := self.by_number.get(number)) is not None:
+                scope.deliveries.on_deliveries(payload, is_alone=is_alone and len(parts) == 1, at=0)
+
+    def _to_watch(self, number: int, keyspace_id: bytes, payload: bytes) -> None:
+        if not self._sections:
+            self._call_soon(self._flush)
+        self._sections += (SECTION.pack(number, len(keyspace_id) + len(payload)), keyspace_id, payload)
+
+    def _flush(self) -> None:
+        payload, self._sections = b"".join(self._sections), []
+        self._send(Process.WATCH, Kind.KEYSPACE_WATCHES, payload)
+
+
+def _ending(epoch: int, state: int) -> Status | None:
+    """The error with which a scope ends in this state, if it does."""
+    status = REJECTIONS.get(state)
+    return status if state == DELETED or (epoch != ANY_EPOCH and status != errors.IS_FROZEN) else None
