@@ -28,12 +28,13 @@ _BLANKS: Final = " \t\v\f"
 MOST_CALLERS: Final = 4096
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
+REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
 
 
 class Caller:
     """A client identity. Calls with equal identities may share upstream calls."""
 
-    __slots__ = ("hasleader", "metadata", "namespace", "tenant", "token")
+    __slots__ = ("hasleader", "keyspace", "metadata", "namespace", "plain", "tenant", "token")
 
     def __init__(
         self, token: str, hasleader: bool, metadata: Fields, namespace: Namespace | None, tenant: Tenant | None
@@ -44,16 +45,14 @@ class Caller:
         """For the upstream: token, hasleader, version."""
         self.namespace = namespace
         self.tenant = tenant
+        self.keyspace = "" if tenant is None else tenant.keyspace
+        self.plain = namespace is None and tenant is None
+        """Whether calls can skip `enter`, because it would change nothing."""
 
     @property
     def prefix(self) -> bytes:
         """The namespace prefix; empty without a namespace."""
         return b"" if self.namespace is None else self.namespace.prefix
-
-    @property
-    def plain(self) -> bool:
-        """Whether calls can skip `enter`, because it would change nothing."""
-        return self.namespace is None
 
     def budget_client(self, connection: ServerConnection) -> Hashable:
         """Whose share of the reply budget a call on this connection uses."""
@@ -120,6 +119,10 @@ class Callers:
             connection.context = _Seen(head.metadata, head.authority, self.generation, caller)
         return caller
 
+    def within(self, keyspace: str) -> Callers:
+        """A view that admits only the callers of this keyspace; "" is the default one."""
+        return _KeyspaceCallers(self, keyspace)
+
     def forget(self) -> None:
         """Invalidates all cached resolutions."""
         self.generation += 1
@@ -133,8 +136,12 @@ class Callers:
         fields = encode(passed)
         token = next((passed[name][0] for name in PASSED_ON[:2] if name in passed), "")
         hasleader = "true" in passed.get("hasleader", ())
-        if self._tenants is not None and head.path in OPEN:
-            return Caller(token, hasleader, fields, None, None)
+        if self._tenants is not None:
+            owner = self._tenants.find(None, connection.peer_common_name, head.authority)
+            if owner is not None and owner.keyspace:  # its users and tokens mean nothing in the default keyspace
+                return Caller(token, hasleader, fields, None, owner)
+            if head.path in OPEN:
+                return Caller(token, hasleader, fields, None, None)
         key = (fields, head.authority, connection.peer_common_name)
         caller = self._callers.get(key)
         if caller is None:
@@ -164,6 +171,23 @@ class Callers:
         if tenant is None:
             raise ApiError(NO_TENANT)
         return tenant
+
+
+class _KeyspaceCallers(Callers):
+    """Streams and queued calls resolve their caller after dispatch, and a reload may have come in between."""
+
+    def __init__(self, callers: Callers, keyspace: str) -> None:
+        self._all = callers
+        self._keyspace = keyspace
+
+    def resolve_or_wait(self, connection: ServerConnection, head: Head) -> Caller:
+        caller = self._all.resolve_or_wait(connection, head)
+        if caller.keyspace != self._keyspace:
+            raise ApiError(REASSIGNED)
+        return caller
+
+    def forget(self) -> None:
+        self._all.forget()
 
 
 def _leave(_status: Status | None) -> None:

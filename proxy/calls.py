@@ -33,6 +33,9 @@ ENDLESS: Final = frozenset({LOCK, CAMPAIGN, OBSERVE, HEALTH_WATCH})
 REPEATABLE_STREAMS: Final = frozenset({RANGE_STREAM, SNAPSHOT, OBSERVE, HEALTH_WATCH})
 """Streaming calls that are safe to retry."""
 
+ACCEPTED_S: Final = 1.0
+"""A call that is rejected after this long had been accepted before."""
+
 RETRY_PAUSE_S: Final = 0.02
 """Avoids a tight retry loop when a member rejects streams."""
 
@@ -134,7 +137,7 @@ class Relay:
         self._caller: Caller | None = None
         self._loop = asyncio.get_running_loop()
         self._deadline_at = None if head.timeout_s is None else self._loop.time() + head.timeout_s
-        self._give_up_at = 0.0
+        self._give_up_at = self._asked_at = 0.0
         self._message: bytes | None = None
         self._response_filter: ResponseFilter | None = None
         self._cancelled = False
@@ -222,6 +225,8 @@ class Relay:
         unsent = call.connection is None
         unanswered = call.head is None and self.path in REPEATABLE_STREAMS
         rejected = text in NOT_ACTIVE and self._can_move()
+        if rejected and self._loop.time() > self._asked_at + ACCEPTED_S:
+            self._give_up_at = 0.0  # a waiting call may outlast several moves
         if code == Code.UNAVAILABLE and (unsent or unanswered or rejected) and self._may_repeat():
             self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
@@ -249,7 +254,8 @@ class Relay:
     def _ask(self) -> None:
         assert self._message is not None
         assert self._caller is not None
-        timeout_s = None if self._deadline_at is None else self._deadline_at - self._loop.time()
+        self._asked_at = self._loop.time()
+        timeout_s = None if self._deadline_at is None else self._deadline_at - self._asked_at
         call = self._call = self._relays.upstream.open(self.path, _Replies(self), self._caller.metadata, timeout_s)
         call.send(self._message)
         call.half_close()

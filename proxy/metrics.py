@@ -56,6 +56,15 @@ SERIES: Final[dict[str, Series]] = {
     "kvorum_grpc_proxy_tenant_bytes": Series(
         False, "Bytes of keys (without namespace) and values of a tenant with a key or byte limit", ("tenant",)
     ),
+    "kvorum_grpc_proxy_cluster_up": Series(
+        False, "Workers whose last poll of a cluster's catalog succeeded", ("cluster",)
+    ),
+    "kvorum_grpc_proxy_keyspace_held_bytes": Series(
+        False, "Bytes of calls that wait for the active copy of a keyspace"
+    ),
+    "kvorum_grpc_proxy_keyspace_route_changes_total": Series(
+        True, "Changes of the route to a keyspace, in each worker"
+    ),
     "grpc_server_started_total": Series(
         True, "Total number of RPCs started on the server.", ("grpc_type", "grpc_service", "grpc_method")
     ),

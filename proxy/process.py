@@ -9,6 +9,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Final, Protocol
 
 import uvloop
@@ -16,11 +17,12 @@ import uvloop
 from kvorum.client.transport.endpoint_sync import EndpointSync
 from kvorum.client.transport.endpoints import Endpoint, Endpoints
 from kvorum.client.transport.health import HealthProber
-from kvorum.client.transport.upstream import DialOptions, Upstream
+from kvorum.client.transport.upstream import Upstream
 from kvorum.json.gateway import JsonGateway
 from kvorum.methods import RANGE
 from kvorum.proxy import metrics
 from kvorum.proxy.config import ProxyConfig
+from kvorum.proxy.dialing import dialing
 from kvorum.proxy.http.console import ConsoleHttp, UsageEndpoint
 from kvorum.proxy.http.json_calls import streams_for_json, unary_for_json
 from kvorum.proxy.http.routes import HttpRoutes
@@ -33,20 +35,13 @@ from kvorum.proxy.worker_metrics import WorkerMetrics
 from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
-from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ClientLimits, ServerLimits
+from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import Server
 from kvorum.wire.tls import Reloadable
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 DRAIN_S: Final = 5.0
 """How long shutdown waits for calls in flight."""
-
-CONNECT_TIMEOUT_S: Final = 5.0
-BACKOFF_MAX_S: Final = 1.0
-"""The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
-
-WAITING_CALLS: Final = 100_000
-"""Limit on calls that are queued, each until its timeout, while no member is reachable."""
 
 
 class Proxy:
@@ -70,9 +65,12 @@ class Proxy:
         if config.endpoints_auto_sync_interval_s > 0:
             self._sync = EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger)
 
-        self.services = Services(worker, self.upstream, logger)
+        self.services = Services(worker, self.upstream, self._spawn, logger)
         self._siblings = WorkerMetrics(worker.run_dir, worker.index, config.workers, self.figures)
-        pages = HttpRoutes(self.upstream, self._spawn, self._own_metrics, self._tls_of)
+        routes = partial(
+            HttpRoutes, self.upstream, self.services.keyspaces, self._spawn, self._own_metrics, self._tls_of
+        )
+        pages, operator_pages = routes(is_client_port=True), routes(is_client_port=False)
         limits = server_limits(config)
         self._side_thread = SideThread(self._loop)
         self._gateway: JsonGateway | None = None
@@ -87,7 +85,7 @@ class Proxy:
             # Browsers and curl use non-gRPC HTTP/2 only over TLS (HT21).
             http2=http if self._listen_tls is not None else None,
         )
-        self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=pages, http2=pages)
+        self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
 
     # Lifecycle.
 
@@ -181,11 +179,12 @@ class Proxy:
         wanted = self._config.upstream_tls.wanted if endpoint.secure is None else endpoint.secure
         return self._fetch_tls if wanted else None
 
-    def _spawn(self, work: Awaitable[None]) -> None:
+    def _spawn(self, work: Awaitable[None]) -> asyncio.Task[None]:
         assert isinstance(work, Coroutine)
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
+        return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -209,21 +208,6 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
         keepalive_interval_s=config.keepalive.interval_s,
         keepalive_timeout_s=config.keepalive.timeout_s,
     )
-
-
-def dialing(config: ProxyConfig, logger: Logger) -> DialOptions:
-    """Options for connections to members."""
-    limits = ClientLimits(
-        message_bytes=config.max_recv_bytes,
-        keepalive_interval_s=config.keepalive.dial_time_s,
-        keepalive_timeout_s=config.keepalive.dial_timeout_s,
-        keepalive_without_streams=config.keepalive.permit_without_stream,
-        connect_timeout_s=CONNECT_TIMEOUT_S,
-        backoff_max_s=BACKOFF_MAX_S,
-        waiting_calls=WAITING_CALLS,
-    )
-    tls = connecting(config.upstream_tls, logger)
-    return DialOptions(limits, tls if config.upstream_tls.wanted else None, tls)
 
 
 class Control(Protocol):

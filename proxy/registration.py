@@ -41,7 +41,7 @@ from kvorum.ranges import end_of_prefix
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 from kvorum.wire.head import Head
-from kvorum.wire.routes import StreamOpen, UnaryHandler
+from kvorum.wire.routes import UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
 
 MOST_PROXIES: Final = 10_000
@@ -84,10 +84,6 @@ class MemberList:
     def unary(self) -> dict[str, UnaryHandler]:
         """Handlers by path."""
         return {MEMBER_LIST: self._answer}
-
-    def streams(self) -> dict[str, StreamOpen]:
-        """The service has no stream."""
-        return {}
 
     def _answer(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         try:

@@ -1,6 +1,7 @@
-"""Assembles the proxy's gRPC services around one upstream connection.
+"""Assembles the proxy's gRPC services.
 
-A call passes through its caller's namespace and limits, then the cache and key leasing, to the upstream.
+A call passes through its caller's namespace and limits, then the cache and key leasing, to the upstream. A tenant
+with a keyspace has a backend of its own.
 """
 
 from __future__ import annotations
@@ -11,25 +12,18 @@ import socket
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
 
 from kvorum import errors
-from kvorum import methods as paths
 from kvorum.client.leasing.guards import LeasingKeys
 from kvorum.client.leasing.transport import LeasingTransport
-from kvorum.client.transport.interfaces import Transport
 from kvorum.client.transport.upstream import Upstream
 from kvorum.methods import LEASE_REVOKE
-from kvorum.proxy import calls
-from kvorum.proxy.cache.invalidation import Invalidator
-from kvorum.proxy.cache.range_cache import RangeCache
-from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
+from kvorum.proxy.backend import Backend
+from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import open_shared
 from kvorum.proxy.call_log import CallLog
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import Relays
-from kvorum.proxy.large_reads import LargeReads
-from kvorum.proxy.lease.keep_alive import KeepAliveService
+from kvorum.proxy.keyspaces.service import KeyspaceService, Spawn
 from kvorum.proxy.metrics import Measure, MetricValues, total
 from kvorum.proxy.registration import MemberList, OwnKey, Registry, registered_value
 from kvorum.proxy.tenants.service import TenantService
@@ -37,46 +31,15 @@ from kvorum.proxy.tenants.shared_usage import SharedUsage
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker
-from kvorum.proxy.watch.service import WatchService
 from kvorum.proxy.worker_context import WorkerContext, knows_certificates
 from kvorum.telemetry.log import Logger
 from kvorum.wire.reply_budget import ReplyBudget
-from kvorum.wire.routes import StreamOpen, UnaryHandler
-
-_INTERCEPTED: Final = (paths.RANGE, paths.WATCH, paths.KEEP_ALIVE)
-_BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
-
-
-class Service(Protocol):
-    """A set of gRPC method handlers."""
-
-    def unary(self) -> dict[str, UnaryHandler]:
-        """Handlers by path."""
-
-    def streams(self) -> dict[str, StreamOpen]:
-        """Handlers of streams by path."""
-
-
-class PassThrough:
-    """The methods that the proxy only forwards."""
-
-    def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
-        self._upstream = upstream
-        self._callers = callers
-        self._relays = relays
-
-    def unary(self) -> dict[str, UnaryHandler]:
-        passed = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
-        return calls.pass_through(self._upstream.call, self._callers, passed)
-
-    def streams(self) -> dict[str, StreamOpen]:
-        return self._relays.of([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
 
 
 class Services:
     """All of the proxy's handlers: `unary` and `streams`, by gRPC path."""
 
-    def __init__(self, worker: WorkerContext, upstream: Upstream, logger: Logger) -> None:
+    def __init__(self, worker: WorkerContext, upstream: Upstream, spawn: Spawn, logger: Logger) -> None:
         config = worker.config
         loop = asyncio.get_running_loop()
         self._worker = worker
@@ -96,8 +59,8 @@ class Services:
         shared = None
         if worker.run_dir is not None and config.workers > 1:
             shared = open_shared(Path(worker.run_dir) / "seen", worker.index, config.workers)
-        self.cache = RangeCache(shared=shared)
-        invalidator = Invalidator(self.cache)
+        pool = None if tenants is None else CachePool()
+        cache = RangeCache(shared=shared, pool=pool)
         self.leasing: LeasingTransport | None = None
         if config.leasing_prefix:
             self.leasing = LeasingTransport(
@@ -107,47 +70,28 @@ class Services:
                 call_later=loop.call_later,
                 logger=logger,
             )
-        transport = InvalidatingUpstream(self.leasing or upstream, invalidator)
-
-        # A later service overrides the methods of earlier ones.
-        budget = ReplyBudget(loop.call_later, loop.time)
-        self.relays = Relays(transport, self.callers, budget)
-        owned = self.leasing.read if self.leasing is not None else None
-        large_reads = LargeReads(transport.call, self.callers, budget)
-        reads = CachedReads(large_reads, self.callers, invalidator, ordered=config.serializable_ordering, owned=owned)
-        self.keep_alives = KeepAliveService(
-            transport, self.callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+        callers = self.callers if tenants is None else self.callers.within("")
+        backend = Backend(
+            self.leasing or upstream,
+            callers,
+            cache,
+            ReplyBudget(loop.call_later, loop.time),
+            ordered=config.serializable_ordering,
+            owned=self.leasing.read if self.leasing is not None else None,
         )
-        self.watches = WatchService(
-            transport, self.callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
-        )
-        upstream.on_change(self.watches.move)
-        services: list[Service] = [
-            PassThrough(transport, self.callers, self.relays),
-            large_reads,
-            reads,
-            self.keep_alives,
-            self.watches,
-        ]
-        self._at_stop: list[Callable[[], None]] = [
-            lambda: self.relays.stop(errors.STOPPED),
-            lambda: self.keep_alives.stop(errors.STOPPED),
-            lambda: self.watches.stop(errors.STOPPED),
-        ]
+        upstream.on_change(backend.watches.move)
+        self.unary, self.streams = backend.unary, backend.streams
+        self._at_stop: list[Callable[[], None]] = [partial(backend.stop, errors.STOPPED)]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self._at_reload: list[Callable[[], None]] = []
         """Called on SIGHUP."""
-        self._measures: list[Measure] = [self.cache.figures, self.watches.figures]
+        self._measures: list[Measure] = [cache.figures, backend.watches.figures]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
-        self._registry: Registry | None = None
-        self._registration: OwnKey | None = None
-        if config.advertise_client_url:
-            services.append(self._member_list())
-
-        tenancy: TenantService | None = None
-        if tenants is not None and tokens is not None:
+        self.keyspaces: KeyspaceService | None = None
+        if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
+            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger)
             tracking = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.on_change(tracking.move)
             tenancy = TenantService(
@@ -155,28 +99,28 @@ class Services:
                 worker.namespaces,
                 tenants,
                 tokens,
-                self.callers,
+                callers,
                 upstream,
                 tracking,
                 logger,
                 knows_certificates=knows_certificates(config),
                 is_first_worker=worker.index == 0,
+                on_file=keyspaces.apply,
             )
-            services.append(tenancy)
-            self._at_stop.append(tenancy.stop)
+            backend.add(tenancy)
+            backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
+            self.unary = {path: keyspaces.unary(path, handler) for path, handler in backend.unary.items()}
+            self.streams = {path: keyspaces.stream(path, handler) for path, handler in backend.streams.items()}
+            self._at_stop += [tenancy.stop, keyspaces.stop]
             self._at_reload.append(tenancy.reload)
-            self._measures.append(tenancy.figures)
+            self._measures += [tenancy.figures, keyspaces.figures]
 
+        self._registry: Registry | None = None
+        self._registration: OwnKey | None = None
+        if config.advertise_client_url:
+            self.unary.update(self._member_list().unary())
         if self.leasing is not None:
             self._measures.append(self.leasing.figures)
-
-        self.unary: dict[str, UnaryHandler] = {}
-        self.streams: dict[str, StreamOpen] = {}
-        for service in services:
-            self.unary.update(service.unary())
-            self.streams.update(service.streams())
-        if tenancy is not None:
-            self.unary[LEASE_REVOKE] = tenancy.guard_revoke(self.unary[LEASE_REVOKE])
         if config.log_calls:
             log = CallLog(logger, loop.time)
             self.unary, self.streams = log.unary(self.unary), log.streams(self.streams)

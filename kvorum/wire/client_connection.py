@@ -16,7 +16,11 @@ from kvorum.wire.reply_head import ReplyHead, code_of_http, code_of_reset, parse
 from kvorum.wire.reply_template import ReplyTemplate, form_of
 
 _ALIVE_PING: Final = b"kv-alive"
-_CACHED_BLOCKS: Final = 256
+_CACHED_BLOCKS: Final = 4096
+_KEYSPACE_PATH: Final = "/ks/"
+_PER_KEYSPACE: Final = (b":path", b"token", b"authorization")
+"""Not indexed under that path: a proxy has more of them than the HPACK table holds, and each change of the table
+invalidates the header caches at both ends."""
 _TIMEOUTS_IN_MS: Final = (0.1, 90_000)
 """The range of common timeouts, in seconds."""
 
@@ -436,7 +440,8 @@ class ClientConnection(Connection):
         if version != encoder.version:
             version = encoder.version
             pseudo, regular = self._common_fields
-            block = encoder.encode([*pseudo, (b":path", call.path.encode()), *regular, *call.fields])
+            literals = _PER_KEYSPACE if call.path.startswith(_KEYSPACE_PATH) else ()
+            block = encoder.encode([*pseudo, (b":path", call.path.encode()), *regular, *call.fields], literals)
             if version == encoder.version:
                 # The block added nothing to the HPACK table, so it is reusable until the table changes.
                 if len(self._blocks) >= _CACHED_BLOCKS:

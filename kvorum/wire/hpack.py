@@ -309,14 +309,14 @@ class Encoder:
         self.version += 1
         self._evict(size)
 
-    def encode(self, fields: Iterable[Field]) -> bytes:
-        """One header block."""
+    def encode(self, fields: Iterable[Field], literals: tuple[bytes, ...] = ()) -> bytes:
+        """One header block. Fields with a name in `literals` stay out of the table."""
         pieces = []
         if self._announce:
             pieces.extend([encode_integer(size, 5, 0x20) for size in self._announce])
             self._announce = []
             self.version += 1
-        pieces.extend([self._field(field) for field in fields])
+        pieces.extend([encode_literal(*field) if field[0] in literals else self._field(field) for field in fields])
         return b"".join(pieces)
 
     def _field(self, field: Field) -> bytes:

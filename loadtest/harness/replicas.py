@@ -72,11 +72,11 @@ def running_replica(source: Cluster, size: int = 1, flags: Mapping[str, str] | N
 
 def replica_command(replica: Cluster, *arguments: str, source: Cluster | None = None) -> list[str]:
     """The command line of `kvorumctl replica ARGUMENTS`, as root on both sides."""
-    command = [tool("kvorumctl"), "replica", *arguments, *_connection_flags(replica, "endpoints", "")]
-    return command if source is None else command + _connection_flags(source, "source", "source-")
+    command = [tool("kvorumctl"), "replica", *arguments, *connection_flags(replica, "endpoints", "")]
+    return command if source is None else command + connection_flags(source, "source", "source-")
 
 
-def _connection_flags(cluster: Cluster, endpoints_flag: str, prefix: str) -> list[str]:
+def connection_flags(cluster: Cluster, endpoints_flag: str, prefix: str) -> list[str]:
     if not isinstance(cluster, SecureCluster):
         return [f"--{endpoints_flag}={','.join(cluster.endpoints)}"]
     tls = cluster.tls

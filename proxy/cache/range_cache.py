@@ -87,13 +87,39 @@ class CachedReply:
         self.size = len(key[0]) + len(key[1]) + len(reply) + ENTRY_BYTES
 
 
+class CachePool:
+    """One capacity for the caches of all keyspaces. The cache that was filled least recently is evicted first."""
+
+    def __init__(self, bound_bytes: int = CACHE_BYTES) -> None:
+        self._bound_bytes = bound_bytes
+        self._caches: OrderedDict[RangeCache, None] = OrderedDict()
+        self.size_bytes = 0
+
+    def add(self, cache: RangeCache, size_bytes: int) -> None:
+        """Counts a new entry, and makes room for it."""
+        self.size_bytes += size_bytes
+        self._caches[cache] = None
+        self._caches.move_to_end(cache)
+        while self.size_bytes > self._bound_bytes:
+            next(iter(self._caches)).evict()
+
+    def remove(self, cache: RangeCache, size_bytes: int) -> None:
+        """Deducts entries that have been dropped."""
+        self.size_bytes -= size_bytes
+        if not cache:
+            self._caches.pop(cache, None)
+
+
 class RangeCache:
     """One worker's range cache. As in the API, an empty range end means a single key and a zero byte means no end."""
 
-    def __init__(self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None) -> None:
+    def __init__(
+        self, size_bytes: int = CACHE_BYTES, shared: SharedInvalidations | None = None, pool: CachePool | None = None
+    ) -> None:
         """`shared` holds the other workers' invalidations; None with a single worker."""
         self._bound_bytes = size_bytes
         self._shared = shared
+        self._pool = pool
         self._cleared = 0
         self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
         # Entries for the latest revision, indexed by the keys that they cover.
@@ -179,9 +205,15 @@ class RangeCache:
         self.size_bytes += entry.size
         if not at_revision:
             self._index(entry)
+        if self._pool is not None:
+            self._pool.add(self, entry.size)
         while self.size_bytes > self._bound_bytes:
-            self._drop(next(iter(entries.values())))
+            self.evict()
         return True
+
+    def evict(self) -> None:
+        """Drops the least recently used entry."""
+        self._drop(next(iter(self._entries.values())))
 
     # Invalidation.
 
@@ -266,6 +298,8 @@ class RangeCache:
         self._odd.clear()
         self._notes.clear()
         self._forgotten = self._noted
+        if self._pool is not None:
+            self._pool.remove(self, self.size_bytes)
         self.size_bytes = 0
 
     def _note(self, start: bytes, end: bytes, revision: int) -> None:
@@ -326,6 +360,8 @@ class RangeCache:
     def _drop(self, entry: CachedReply) -> None:
         del self._entries[entry.key]
         self.size_bytes -= entry.size
+        if self._pool is not None:
+            self._pool.remove(self, entry.size)
         if entry.at_revision:
             return
         if not entry.end:

@@ -26,6 +26,7 @@ _CLEARED: Final = 3
 _KEYS: Final = 8
 
 PLACES: Final = 1 << 16
+KEYSPACE_PLACES: Final = 1 << 10
 REGION_BYTES: Final = 8 * (_KEYS + PLACES)
 
 
@@ -33,13 +34,14 @@ class SharedInvalidations:
     """One worker's view of all workers' invalidation regions."""
 
     def __init__(self, regions: list[memoryview], index: int) -> None:
-        """`regions`: 64-bit unsigned, REGION_BYTES each; `index` is this worker's own."""
+        """`regions`: 64-bit unsigned, of equal size; `index` is this worker's own."""
         self._own = regions[index]
+        self._mask = len(self._own) - _KEYS - 1
         self._others = regions[:index] + regions[index + 1 :]
 
     def note_key(self, key: bytes, revision: int) -> None:
         """Publishes that the key is at least as new as this revision."""
-        self._raise(_KEYS + (crc32(key) & (PLACES - 1)), revision)
+        self._raise(_KEYS + (crc32(key) & self._mask), revision)
         self._raise(_ANY, revision)
 
     def note_range(self, revision: int) -> None:
@@ -57,7 +59,7 @@ class SharedInvalidations:
 
     def key(self, key: bytes) -> int:
         """The minimum valid revision for an entry of this key."""
-        place = _KEYS + (crc32(key) & (PLACES - 1))
+        place = _KEYS + (crc32(key) & self._mask)
         return max([max(other[place], other[_RANGES]) for other in self._others])
 
     @property
@@ -81,13 +83,14 @@ class SharedInvalidations:
             own[place] = revision
 
 
-def open_shared(path: Path, index: int, count: int) -> SharedInvalidations:
+def open_shared(path: Path, index: int, count: int, places: int = PLACES) -> SharedInvalidations:
     """Maps the file that `count` workers share, creating it if necessary. Raises OSError."""
+    size_bytes = 8 * (_KEYS + places)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        os.ftruncate(descriptor, count * REGION_BYTES)
-        mapped = memoryview(mmap.mmap(descriptor, count * REGION_BYTES))
+        os.ftruncate(descriptor, count * size_bytes)
+        mapped = memoryview(mmap.mmap(descriptor, count * size_bytes))
     finally:
         os.close(descriptor)
-    regions = [mapped[at : at + REGION_BYTES].cast("Q") for at in range(0, count * REGION_BYTES, REGION_BYTES)]
+    regions = [mapped[at : at + size_bytes].cast("Q") for at in range(0, count * size_bytes, size_bytes)]
     return SharedInvalidations(regions, index)

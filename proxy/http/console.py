@@ -143,6 +143,7 @@ def use_of_tenant(tenant: Tenant, figures: MetricValues) -> dict[str, Any]:
 
     return {
         "tenant": tenant.name,
+        **({"keyspace": tenant.keyspace} if tenant.keyspace else {}),
         "requests": own("kvorum_grpc_proxy_tenant_requests_total"),
         "watches": own("kvorum_grpc_proxy_tenant_watches"),
         "keys": own("kvorum_grpc_proxy_tenant_keys"),

@@ -15,6 +15,7 @@ from kvorum.client.transport.upstream import Upstream
 from kvorum.net.http_paths import redirect
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
+from kvorum.proxy.keyspaces.service import KeyspaceService
 from kvorum.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange
 
 METRICS: Final = (b"Content-Type", b"text/plain; version=0.0.4")
@@ -27,10 +28,15 @@ class HttpRoutes:
     def __init__(
         self,
         upstream: Upstream,
+        keyspaces: KeyspaceService | None,
         spawn: Callable[[Awaitable[None]], object],
         own_metrics: Callable[[], Awaitable[bytes]],
         tls: Callable[[Endpoint], ssl.SSLContext | None],
+        *,
+        is_client_port: bool,
     ) -> None:
+        self._keyspaces = keyspaces
+        self._is_client_port = is_client_port
         self._upstream = upstream
         self._spawn = spawn
         self._own_metrics = own_metrics
@@ -46,11 +52,19 @@ class HttpRoutes:
             path = urlsplit(exchange.target).path
         except ValueError:
             path = ""
+        keyspaces = self._keyspaces if self._keyspaces is not None and self._keyspaces.is_used else None
         if path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health"):
             exchange.respond(404, (TEXT, NO_SNIFF), b"404 page not found\n")
         elif exchange.method not in ("GET", "HEAD"):
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
             exchange.respond(405, headers, b"Method Not Allowed\n")
+        elif keyspaces is not None and path.endswith("/health"):
+            # A load balancer must not drop every proxy because one cluster is down.
+            _send_health(exchange, None if keyspaces.is_serving else "cannot read the catalog of any cluster")
+        elif keyspaces is not None and self._is_client_port:
+            exchange.respond(
+                403, (TEXT, NO_SNIFF), b"with keyspace tenants, metrics are served only at --metrics-addr\n"
+            )
         elif path == "/health":
             health.check_get(self._upstream, lambda reason: _send_health(exchange, reason))
         elif path == "/proxy/health":

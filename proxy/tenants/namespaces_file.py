@@ -1,18 +1,6 @@
-"""Parses and validates the proxy's --namespaces-file, which defines each tenant's clients, namespace and limits.
+"""Parses and validates the proxy's --namespaces-file, which defines each tenant's clients, keys and limits.
 
-reader:                      # the account that measures tenants' storage; only with authentication enabled
-  user: counter
-  password: secret
-tenants:
-  - name: alpha
-    namespace: alpha/
-    users: [alice, bob]
-    common_names: [alpha-client]
-    authorities: [alpha.example.com]
-    limits: {requests_per_second: 500, watches: 1000, keys: 10000, bytes: 64MiB}
-  - name: rest
-    namespace: rest/
-    default: true
+docs/tenants.md and docs/keyspaces.md describe the fields.
 """
 
 from __future__ import annotations
@@ -27,7 +15,12 @@ from typing import Any, Final
 
 import yaml
 
+from kvorum import keyspaces
+from kvorum.client.transport.endpoints import Endpoint, parse_endpoint
+from kvorum.proxy.config import UpstreamTls
+
 MOST_TENANTS: Final = 10_000
+MOST_CLUSTERS: Final = 256
 MOST_NAMESPACE_BYTES: Final = 1024
 
 _SIZE: Final = re.compile(r"([0-9]{1,19}(?:\.[0-9]{1,9})?)\s*([a-z]+)")
@@ -67,7 +60,9 @@ class TenantEntry:
     """One tenant's configuration."""
 
     name: str
-    namespace: bytes
+    namespace: bytes = b""
+    keyspace: str = ""
+    """Exactly one of the two is set."""
     users: tuple[str, ...] = ()
     common_names: tuple[str, ...] = ()
     authorities: tuple[str, ...] = ()
@@ -78,10 +73,20 @@ class TenantEntry:
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """The account that measures tenants' storage. It must be able to read all namespaces."""
+    """An account of the proxy: the reader, which measures the storage of all namespaces, or an operator."""
 
     user: str
     password: str
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterEntry:
+    """A cluster that holds keyspaces. By default it uses the proxy's TLS flags and the file's operator."""
+
+    name: str
+    endpoints: tuple[Endpoint, ...]
+    tls: UpstreamTls | None = None
+    operator: Reader | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +95,8 @@ class NamespacesFile:
 
     tenants: tuple[TenantEntry, ...]
     reader: Reader | None = None
+    clusters: tuple[ClusterEntry, ...] = ()
+    operator: Reader | None = None
 
 
 def parse_namespaces_file(text: str | bytes, path: str) -> NamespacesFile:
@@ -133,8 +140,8 @@ class _File:
         self._path = path
 
     def read(self, root: yaml.Node) -> NamespacesFile:
-        fields = self._fields(root, "", required=("tenants",), optional=("reader",))
-        reader = self._reader(fields["reader"]) if "reader" in fields else None
+        fields = self._fields(root, "", required=("tenants",), optional=("reader", "operator", "clusters"))
+        reader = self._account(fields.get("reader"), "reader")
         nodes = self._items(fields["tenants"], "tenants")
         if not nodes:
             raise self._error(fields["tenants"], "tenants", "has no tenant")
@@ -143,16 +150,81 @@ class _File:
         tenants = [self._tenant(node, f"tenants[{index}]") for index, node in enumerate(nodes)]
         self._check_unique(nodes, tenants)
         self._check_overlap(nodes, tenants)
-        return NamespacesFile(tuple(tenants), reader)
+        for index, tenant in enumerate(tenants):
+            if tenant.default and tenant.keyspace and any(other.users for other in tenants):
+                text = "a default keyspace tenant would get the clients of the tenants that are identified by users"
+                raise self._error(nodes[index], f"tenants[{index}].default", text)
+        clusters = self._clusters(fields["clusters"]) if "clusters" in fields else ()
+        return NamespacesFile(tuple(tenants), reader, clusters, self._account(fields.get("operator"), "operator"))
 
-    def _reader(self, node: yaml.Node) -> Reader:
-        fields = self._fields(node, "reader", required=("user", "password"))
-        user = self._string(fields["user"], "reader.user")
-        return Reader(user, self._string(fields["password"], "reader.password", empty=True))
+    def _account(self, node: yaml.Node | None, where: str) -> Reader | None:
+        if node is None:
+            return None
+        fields = self._fields(node, where, required=("user", "password"))
+        user = self._string(fields["user"], f"{where}.user")
+        return Reader(user, self._string(fields["password"], f"{where}.password", empty=True))
+
+    def _clusters(self, node: yaml.Node) -> tuple[ClusterEntry, ...]:
+        items = self._items(node, "clusters")
+        if not 1 <= len(items) <= MOST_CLUSTERS:
+            raise self._error(node, "clusters", f"must have 1 to {MOST_CLUSTERS} clusters; omit it to use --endpoints")
+        clusters: dict[str, ClusterEntry] = {}
+        for index, item in enumerate(items):
+            where = f"clusters[{index}]"
+            fields = self._fields(item, where, required=("name", "endpoints"), optional=("tls", "operator"))
+            name = self._string(fields["name"], f"{where}.name")
+            if name in clusters:
+                raise self._error(item, f"{where}.name", f'"{name}" is given twice')
+            clusters[name] = ClusterEntry(
+                name,
+                self._endpoints(fields["endpoints"], f"{where}.endpoints"),
+                self._tls(fields["tls"], f"{where}.tls") if "tls" in fields else None,
+                self._account(fields.get("operator"), f"{where}.operator"),
+            )
+        return tuple(clusters.values())
+
+    def _endpoints(self, node: yaml.Node, where: str) -> tuple[Endpoint, ...]:
+        try:
+            endpoints = [parse_endpoint(self._string(item, where)) for item in self._items(node, where)]
+        except ValueError as error:
+            raise self._error(node, where, str(error)) from None
+        if not endpoints:
+            raise self._error(node, where, "has no endpoint")
+        return tuple(dict.fromkeys(endpoints))
+
+    def _tls(self, node: yaml.Node, where: str) -> UpstreamTls:
+        names, skip = ("cacert", "cert", "key"), "insecure_skip_tls_verify"
+        fields = self._fields(node, where, optional=(*names, skip))
+        ca, cert, key = (self._string(fields[name], f"{where}.{name}") if name in fields else "" for name in names)
+        if bool(cert) != bool(key):
+            raise self._error(node, where, "cert and key must be given together")
+        skips = skip in fields and self._flag(fields[skip], f"{where}.{skip}")
+        return UpstreamTls(ca_file=ca, cert_file=cert, key_file=key, skip_verify=skips)
+
+    def _keyspace(self, fields: dict[str, yaml.Node], where: str) -> str:
+        name = self._string(fields["keyspace"], f"{where}.keyspace")
+        if not keyspaces.is_name(name):
+            raise self._error(fields["keyspace"], f"{where}.keyspace", keyspaces.NAME_RULE)
+        if "namespace" in fields:
+            raise self._error(fields["namespace"], where, "set either namespace or keyspace, not both")
+        if "users" in fields:
+            text = "a keyspace has users of its own: identify the tenant by common_names, authorities or default"
+            raise self._error(fields["users"], f"{where}.users", text)
+        limits = self._fields(fields["limits"], f"{where}.limits", optional=LIMIT_NAMES) if "limits" in fields else {}
+        for limit in ("keys", "bytes", "leases"):
+            if limit in limits:
+                text = f"the keyspace's quota limits keys, bytes and leases: kvorumctl keyspace update {name} --quota"
+                raise self._error(limits[limit], f"{where}.limits.{limit}", text)
+        return name
 
     def _tenant(self, node: yaml.Node, where: str) -> TenantEntry:
         lists = ("users", "common_names", "authorities")
-        fields = self._fields(node, where, required=("name", "namespace"), optional=(*lists, "default", "limits"))
+        fields = self._fields(
+            node, where, required=("name",), optional=("namespace", *lists, "default", "limits", "keyspace")
+        )
+        keyspace = self._keyspace(fields, where) if "keyspace" in fields else ""
+        if not keyspace and "namespace" not in fields:
+            raise self._error(node, where, 'the field "namespace" is missing; set it or "keyspace"')
         names = {
             name: tuple(
                 self._string(item, f"{where}.{name}[{index}]")
@@ -168,7 +240,8 @@ class _File:
             )
         return TenantEntry(
             name=self._string(fields["name"], f"{where}.name"),
-            namespace=self._namespace(fields["namespace"], f"{where}.namespace"),
+            keyspace=keyspace,
+            namespace=b"" if keyspace else self._namespace(fields["namespace"], f"{where}.namespace"),
             users=names.get("users", ()),
             common_names=names.get("common_names", ()),
             authorities=tuple(authority.lower() for authority in names.get("authorities", ())),
@@ -194,6 +267,7 @@ class _File:
     def _check_unique(self, nodes: list[yaml.Node], tenants: list[TenantEntry]) -> None:
         kinds: tuple[tuple[str, Callable[[TenantEntry], tuple[object, ...]]], ...] = (
             ("name", lambda tenant: (tenant.name,)),
+            ("keyspace", lambda tenant: (tenant.keyspace,) if tenant.keyspace else ()),
             ("users", lambda tenant: tenant.users),
             ("common_names", lambda tenant: tenant.common_names),
             ("authorities", lambda tenant: tenant.authorities),
@@ -210,7 +284,8 @@ class _File:
                         raise self._error(nodes[index], f"tenants[{index}].{field}", text)
 
     def _check_overlap(self, nodes: list[yaml.Node], tenants: list[TenantEntry]) -> None:
-        order = sorted(range(len(tenants)), key=lambda index: tenants[index].namespace)
+        prefixed = [index for index, tenant in enumerate(tenants) if tenant.namespace]
+        order = sorted(prefixed, key=lambda index: tenants[index].namespace)
         for before, after in itertools.pairwise(order):
             # In sorted order, a prefix of any later namespace is also a prefix of the next one.
             if tenants[after].namespace.startswith(tenants[before].namespace):

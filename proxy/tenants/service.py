@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -29,10 +30,12 @@ from kvorum.proxy.tenants.namespaces_file import NamespacesFile, NamespacesFileE
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.proxy.tenants.tracking import UsageTracker
+from kvorum.proxy.tls import upstream_context
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
 from kvorum.wire.routes import StreamOpen, UnaryHandler
 from kvorum.wire.server_connection import ServerConnection
+from kvorum.wire.tls import UnusableFile
 
 MOST_FILE_BYTES: Final = 16 << 20
 
@@ -50,6 +53,12 @@ def read_namespaces_file(path: str, *, knows_certificates: bool) -> NamespacesFi
     for index, tenant in enumerate(file.tenants):
         if tenant.common_names and not knows_certificates:
             raise NamespacesFileError(f"{path}: tenants[{index}].common_names: needs --trusted-ca-file")
+    for index, cluster in enumerate(file.clusters):
+        if cluster.tls is not None:
+            try:
+                upstream_context(cluster.tls)
+            except UnusableFile as error:
+                raise NamespacesFileError(f"{path}: clusters[{index}].tls: {error}") from None
     return file
 
 
@@ -69,7 +78,9 @@ class TenantService:
         *,
         knows_certificates: bool,
         is_first_worker: bool,
+        on_file: Callable[[NamespacesFile], None],
     ) -> None:
+        self._on_file = on_file
         self._path = path
         self._knows_certificates = knows_certificates
         self._tenants = tenants
@@ -192,4 +203,5 @@ class TenantService:
         self._tenants.apply(file)
         self._tokens.forget_strangers()
         self._callers.forget()
+        self._on_file(file)
         self._tracking.follow(self._tenants.all, file.reader)

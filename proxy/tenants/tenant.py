@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum import keyspaces
 from kvorum import methods as paths
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.methods import ALARM
@@ -16,11 +17,16 @@ from kvorum.pb.lock_pb2 import LockRequest, LockResponse
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionResponse,
+    DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
     PutRequest,
+    RangeRequest,
+    SnapshotRequest,
     TxnRequest,
 )
+from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import OUTWARDS, AdmissionPending, ResponseFilter, Retry
@@ -50,12 +56,14 @@ ALLOWED: Final = frozenset(
 """Methods that tenants may call. The others affect the whole cluster: compaction, membership, users and roles,
 whole-store operations, defragmentation and listing leases."""
 
+ALLOWED_IN_KEYSPACE: Final = keyspaces.METHODS | OPEN
+
 MOST_WAITING_BYTES: Final = 16 << 20
 WAITING_OVERHEAD_BYTES: Final = 1024
 """Bounds a tenant's calls that wait for a usage refresh, each counted as its message plus the overhead. Further calls
 are decided on the current counts."""
 
-READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN})
+READS: Final = frozenset({paths.RANGE, paths.RANGE_STREAM, paths.TXN, paths.SNAPSHOT})
 """Methods subject to `read_bytes_per_second`, if the response may contain keys."""
 
 UNKNOWN_VALUE_BYTES: Final = 3 << 19
@@ -88,6 +96,23 @@ _GROWTH: Final[dict[str, Callable[[Usage, Any], Growth]]] = {
     paths.PROCLAIM: _growth_of_proclaim,
 }
 """Computes the storage growth of a write, by gRPC path."""
+
+_METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
+    paths.RANGE: (RangeRequest, lambda request: not request.count_only),
+    paths.RANGE_STREAM: (RangeRequest, lambda _request: True),
+    paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
+    paths.TIME_TO_LIVE: (LeaseTimeToLiveRequest, lambda request: request.keys),
+    paths.PUT: (PutRequest, lambda request: request.prev_kv),
+    paths.DELETE_RANGE: (DeleteRangeRequest, lambda request: request.prev_kv),
+    paths.TXN: (TxnRequest, kv.shows_keys),
+    paths.LOCK: (LockRequest, lambda _request: False),
+    paths.CAMPAIGN: (CampaignRequest, lambda _request: False),
+    paths.PROCLAIM: (ProclaimRequest, lambda _request: False),
+}
+"""The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""
+
+_UNTRACKED: Final = Usage(0)
+"""The proxy does not track the sizes of a keyspace's values."""
 
 
 def _written_bytes(request: Any, usage: Usage | None) -> int:
@@ -128,7 +153,9 @@ class Tenant:
         self._now = now
         self._share: UsageRow = LocalRow() if share is None else share
         self.name: Final = entry.name
-        self.namespace = Namespace(entry.namespace)
+        self.namespace: Namespace | None = None
+        self.keyspace = ""
+        """A tenant has either a namespace or a keyspace."""
         self.limits = entry.limits
         self.usage: Usage | None = None
         """Tracked only if keys, bytes or the write rate are limited."""
@@ -163,12 +190,12 @@ class Tenant:
             self._bucket = TokenBucket(rate, self._now())
         else:
             self._bucket.set_rate(rate)
-        moved = entry.namespace != self.namespace.prefix
+        moved = (entry.namespace, entry.keyspace) != (self.namespace.prefix if self.namespace else b"", self.keyspace)
         if moved:
-            self.namespace = Namespace(entry.namespace)
+            self.namespace, self.keyspace = Namespace(entry.namespace) if entry.namespace else None, entry.keyspace
             self.end_streams(Status(Code.UNAVAILABLE, f'the namespace of tenant "{self.name}" has changed'))
         self._limits_storage = entry.limits.keys is not None or entry.limits.bytes is not None
-        if not self._limits_storage and self.written.limit is None:
+        if self.keyspace or (not self._limits_storage and self.written.limit is None):
             self.usage = None
         elif self.usage is None or moved:
             self.usage = Usage(len(entry.namespace))
@@ -180,12 +207,14 @@ class Tenant:
         """
         if self._refreshed is None:
             self.count_request(path)
+        namespace = self.namespace
+        if namespace is None:
+            return message, self._enter_keyspace(path, message)
         if path == ALARM:
             _check_alarm(message)
         outwards = OUTWARDS.get(path)
         if outwards is None:
-            return self._enter_without_keys(path, message)
-        namespace = self.namespace
+            return self._enter_without_keys(namespace, path, message)
         requests: list[Any] = []
         sent, strip = outwards(namespace, message, requests.append)
         if strip is not None:
@@ -204,6 +233,19 @@ class Tenant:
             return sent, UsageFilter(namespace, strip, self.usage, growth, self._now)
         return sent, None if strip is None else ResponseFilter(namespace, strip)
 
+    def _enter_keyspace(self, path: str, message: bytes) -> ResponseFilter | None:
+        """Applies the byte rates. Requests stay unchanged, and the member enforces the quota."""
+        kind = _METERED.get(path)
+        if kind is None:
+            return None
+        request = parse_request(kind[0], message)
+        shows_keys = kind[1](request)
+        if shows_keys and (error := self.read_rate_error(path)):
+            raise error
+        if path in _GROWTH:
+            self._admit_write(path, request, len(message))
+        return ReadMeter(self.read) if shows_keys else None
+
     def read_rate_error(self, path: str) -> ApiError | None:
         """Rejects a call that returns keys while the tenant is over its rate. A queued call is checked again."""
         if self.read.is_exceeded and path in READS:
@@ -213,7 +255,7 @@ class Tenant:
     def _admit_write(self, path: str, request: Any, size_bytes: int) -> Growth | None:
         """Charges a write to the limits, or raises as `enter`. Returns its growth where storage is limited."""
         usage, growth = self.usage, None
-        written_bytes = _written_bytes(request, usage)
+        written_bytes = _written_bytes(request, _UNTRACKED if self.keyspace and self.written.limit else usage)
         if written_bytes and self.written.is_exceeded:
             raise self._over("write_bytes_per_second", self.written.limit)
         if usage is not None and self._limits_storage:
@@ -223,23 +265,25 @@ class Tenant:
         self.written.charge(written_bytes)
         return growth
 
-    def _enter_without_keys(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+    def _enter_without_keys(
+        self, namespace: Namespace, path: str, message: bytes
+    ) -> tuple[bytes, ResponseFilter | None]:
         limit = self.limits.leases
         if path == paths.LEASE_GRANT and limit is not None:
             request = parse_request(LeaseGrantRequest, message)
             on_end = self.leases.grant(request, limit)
             if on_end is None:
                 raise self._over("leases", limit)
-            return request.SerializeToString(), LeaseFilter(self.namespace, on_end)
+            return request.SerializeToString(), LeaseFilter(namespace, on_end)
         if path == paths.LEASE_REVOKE and self.leases:
             lease_id = parse_request(LeaseRevokeRequest, message).ID
-            return message, LeaseFilter(self.namespace, self.leases.revoke(lease_id))
+            return message, LeaseFilter(namespace, self.leases.revoke(lease_id))
         return message, None
 
     def count_request(self, path: str) -> None:
         """Counts a call. Raises ApiError if it is forbidden or over the rate limit."""
         self.requests += 1
-        if path not in ALLOWED:
+        if path not in (ALLOWED_IN_KEYSPACE if self.keyspace else ALLOWED):
             text = f'tenant "{self.name}" may not call {path}: it concerns the whole cluster'
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
         self.take_token()
@@ -324,6 +368,19 @@ class Tenant:
         """Fails waiting calls when the tenant is removed or the proxy stops."""
         for retry in self.take_waiting():
             retry(status)
+
+
+class ReadMeter(ResponseFilter):
+    """A response filter that only charges the read rate."""
+
+    __slots__ = ("_rate",)
+
+    def __init__(self, rate: ByteRate) -> None:
+        self._rate = rate
+
+    def reply(self, message: bytes) -> bytes:
+        self._rate.charge(len(message))
+        return message
 
 
 class LeaseFilter(ResponseFilter):

@@ -267,6 +267,7 @@ class UsageWatch:
     def __init__(self, tracking: UsageTracker, tenant: Tenant, usage: Usage, watch_id: int) -> None:
         self._tracking = tracking
         self._tenant = tenant
+        assert tenant.namespace is not None
         self._range = tenant.namespace.interval(FROM_KEY, FROM_KEY)
         self.usage = usage
         self.watch_id = watch_id

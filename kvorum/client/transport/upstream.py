@@ -139,14 +139,14 @@ class AwaitableCall(PendingCall):
 class UpstreamStream(ClientStream):
     """A stream to a member. A message that its handler cannot read ends it: what follows could not be trusted."""
 
-    __slots__ = ("endpoint", "search")
+    __slots__ = ("endpoint", "upstream")
 
     endpoint: Endpoint
-    search: ActiveSearch
+    upstream: Upstream
 
     def finish(self, code: int, text: str, trailers: grpc.Metadata) -> None:
         if text in NOT_ACTIVE:
-            self.search.on_rejection(self.endpoint)
+            self.upstream.on_rejection(self.endpoint)
         super().finish(code, text, trailers)
 
     def on_message(self, message: bytes) -> None:
@@ -240,7 +240,7 @@ class Upstream:
         """A stream to the endpoint in use. When that is lost the handler gets UNAVAILABLE, and opens it again."""
         now = self.loop.time()
         stream = UpstreamStream(path, metadata or (), None if timeout_s is None else now + timeout_s, handler)
-        stream.endpoint, stream.search = self.endpoints.current, self.search
+        stream.endpoint, stream.upstream = self.endpoints.current, self
         self._channel.launch(stream, now)
         return stream
 
@@ -352,12 +352,12 @@ class Upstream:
         if ticket.head is not None:
             # The member returned this error. Each other member is tried once.
             ticket.answers += 1
-            if ticket.path not in IDEMPOTENT or ticket.answers >= len(self.endpoints.all):
+            if not self._is_idempotent(ticket.path) or ticket.answers >= len(self.endpoints.all):
                 return False
             endpoint = self._endpoint_of.get(ticket.channel)
             others = [one for one in self.endpoints.all if one != endpoint]
             channel = self.channel(others[(ticket.answers - 1) % len(others)])
-        elif ticket.connection is not None and ticket.path not in IDEMPOTENT:
+        elif ticket.connection is not None and not self._is_idempotent(ticket.path):
             return False  # it may have been acted on
         else:
             channel = self._channel
@@ -370,6 +370,13 @@ class Upstream:
         ticket.channel = channel
         channel.launch(ticket, now)
         return True
+
+    def on_rejection(self, endpoint: Endpoint) -> None:
+        """The endpoint has rejected a stream, because it is not active."""
+        self.search.on_rejection(endpoint)
+
+    def _is_idempotent(self, path: str) -> bool:
+        return path in IDEMPOTENT
 
     def try_voter(self, ticket: PendingCall) -> bool:
         """A learner has rejected a call, without executing it: whether it has been sent to another endpoint."""

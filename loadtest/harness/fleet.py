@@ -1,0 +1,84 @@
+"""Several clusters with mTLS and authentication, and proxies that serve their keyspaces to tenants."""
+
+import contextlib
+import datetime
+import json
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from kvorum import TLS, Client
+from loadtest.harness.launcher import Server, server_environment
+from loadtest.harness.replicas import connection_flags, tool
+from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
+from ops.certificates import Validity, Wanted, provide
+
+
+def tenant(name: str, **fields: Any) -> dict[str, Any]:
+    """A tenants file entry: the keyspace and the certificate have the tenant's name."""
+    return {"name": name, "keyspace": name, "common_names": [name], **fields}
+
+
+class Fleet:
+    """The clusters share one CA."""
+
+    def __init__(self, clusters: Sequence[SecureCluster]) -> None:
+        self.clusters = clusters
+        self.directory = clusters[0].directory
+        self.file = self.directory / "tenants.yaml"
+
+    def write_file(self, tenants: Sequence[Mapping[str, Any]], **fields: Any) -> None:
+        """Lists all clusters, unless `fields` says otherwise."""
+        clusters = [{"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(self.clusters)]
+        operator = {"user": "root", "password": PASSWORD}
+        self.file.write_text(json.dumps({"clusters": clusters, "operator": operator, "tenants": tenants, **fields}))
+
+    def proxy(self, flags: Mapping[str, str] | None = None) -> contextlib.AbstractContextManager[Server]:
+        return self.clusters[0].proxy({"namespaces-file": str(self.file), **(flags or {})})
+
+    def tls(self, name: str) -> TLS:
+        """A client certificate with this common name."""
+        if not (self.directory / f"{name}.pem").exists():
+            provide(self.directory, [Wanted(name, ())], Validity(datetime.datetime.now(datetime.UTC), 2, 1))
+        return TLS(self.clusters[0].tls.ca, f"{self.directory}/{name}.pem", f"{self.directory}/{name}.key")
+
+    def client(self, proxy: Server, name: str, **options: Any) -> Client:
+        return Client([proxy.address], tls=self.tls(name), **{"timeout": 30, **options})
+
+    def command(self, at: int, *arguments: str, to: int | None = None) -> list[str]:
+        """`kvorumctl keyspace ARGUMENTS` at a cluster."""
+        command = [tool("kvorumctl"), "keyspace", *arguments, *connection_flags(self.clusters[at], "endpoints", "")]
+        return command if to is None else command + connection_flags(self.clusters[to], "to", "to-")
+
+    def run(self, at: int, *arguments: str, to: int | None = None) -> str:
+        """The output of that command. Raises RuntimeError."""
+        command = self.command(at, *arguments, to=to)
+        result = subprocess.run(command, env=server_environment(), capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise RuntimeError(f"keyspace {' '.join(arguments)}: {result.stderr}")
+        return result.stdout
+
+
+@contextlib.contextmanager
+def running_fleet(count: int, size: int = 1, flags: Mapping[str, str] | None = None) -> Iterator[Fleet]:
+    """`count` clusters of `size` members. They are killed on exit."""
+    clusters: list[SecureCluster] = []
+    with contextlib.ExitStack() as stack:
+        try:
+            for _ in range(count):
+                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvorum-fleet-")))
+                for first in clusters[:1]:
+                    for path in (*first.directory.glob("*.pem"), *first.directory.glob("*.key")):
+                        shutil.copy(path, directory)
+                clusters.append(
+                    stack.enter_context(contextlib.closing(SecureCluster(directory, flags or {}, size=size)))
+                )
+                clusters[-1].start()
+                clusters[-1].enable_auth({})
+            yield Fleet(clusters)
+        finally:
+            for member in [member for cluster in clusters for member in cluster.running]:
+                member.kill()

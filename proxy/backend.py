@@ -1,0 +1,95 @@
+"""The handlers that serve one revision order and lease table: the default keyspace, or a named one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from kvorum import methods as paths
+from kvorum.client.transport.interfaces import Transport
+from kvorum.errors import Status
+from kvorum.proxy import calls
+from kvorum.proxy.cache.invalidation import Invalidator
+from kvorum.proxy.cache.range_cache import RangeCache
+from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
+from kvorum.proxy.callers import Callers
+from kvorum.proxy.calls import Relays
+from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.lease.keep_alive import KeepAliveService
+from kvorum.proxy.watch.service import WatchService
+from kvorum.wire.reply_budget import ReplyBudget
+from kvorum.wire.routes import StreamOpen, UnaryHandler
+
+_INTERCEPTED: Final = (paths.RANGE, paths.WATCH, paths.KEEP_ALIVE)
+_BLOCKING: Final = (paths.LOCK, paths.CAMPAIGN)  # unary, but relayed as streams so that cancellation reaches the member
+
+
+class Service(Protocol):
+    """A set of gRPC method handlers."""
+
+    def unary(self) -> dict[str, UnaryHandler]:
+        """Handlers by path."""
+
+    def streams(self) -> dict[str, StreamOpen]:
+        """Handlers of streams by path."""
+
+
+class PassThrough:
+    """The methods that the proxy only forwards."""
+
+    def __init__(self, upstream: Transport, callers: Callers, relays: Relays) -> None:
+        self._upstream = upstream
+        self._callers = callers
+        self._relays = relays
+
+    def unary(self) -> dict[str, UnaryHandler]:
+        passed = [path for path in paths.UNARY if path not in (*_BLOCKING, *_INTERCEPTED)]
+        return calls.pass_through(self._upstream.call, self._callers, passed)
+
+    def streams(self) -> dict[str, StreamOpen]:
+        return self._relays.of([path for path in (*paths.STREAMING, *_BLOCKING) if path not in _INTERCEPTED])
+
+
+class Backend:
+    """`unary` and `streams` hold the handlers by gRPC path. See `CachedReads` for `ordered` and `owned`."""
+
+    def __init__(
+        self,
+        upstream: Transport,
+        callers: Callers,
+        cache: RangeCache,
+        budget: ReplyBudget,
+        *,
+        ordered: bool,
+        owned: Callable[[bytes], bytes | None] | None = None,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        invalidator = Invalidator(cache)
+        transport = InvalidatingUpstream(upstream, invalidator)
+        self._relays = Relays(transport, callers, budget)
+        large_reads = LargeReads(transport.call, callers, budget)
+        self.keep_alives = KeepAliveService(
+            transport, callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+        )
+        self.watches = WatchService(
+            transport, callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+        )
+        self.unary: dict[str, UnaryHandler] = {}
+        self.streams: dict[str, StreamOpen] = {}
+        self.add(PassThrough(transport, callers, self._relays))
+        self.add(large_reads)
+        self.add(CachedReads(large_reads, callers, invalidator, ordered=ordered, owned=owned))
+        self.add(self.keep_alives)
+        self.add(self.watches)
+
+    def add(self, service: Service) -> None:
+        """Its handlers replace earlier ones."""
+        self.unary.update(service.unary())
+        self.streams.update(service.streams())
+
+    def stop(self, status: Status) -> None:
+        """Closes the long-lived streams."""
+        self._relays.stop(status)
+        self.keep_alives.stop(status)
+        self.watches.stop(status)

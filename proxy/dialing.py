@@ -1,0 +1,32 @@
+"""The options of the proxy's connections to members."""
+
+from typing import Final
+
+from kvorum.client.transport.upstream import DialOptions
+from kvorum.proxy.config import ProxyConfig, UpstreamTls
+from kvorum.proxy.tls import connecting
+from kvorum.telemetry.log import Logger
+from kvorum.wire.limits import ClientLimits
+
+CONNECT_TIMEOUT_S: Final = 5.0
+BACKOFF_MAX_S: Final = 1.0
+"""The proxy is close to the members and serves many clients, so it reconnects sooner than a client would."""
+
+WAITING_CALLS: Final = 100_000
+"""Limit on calls that are queued, each until its timeout, while no member is reachable."""
+
+
+def dialing(config: ProxyConfig, logger: Logger, files: UpstreamTls | None = None) -> DialOptions:
+    """`files` replaces the TLS flags."""
+    files = files or config.upstream_tls
+    limits = ClientLimits(
+        message_bytes=config.max_recv_bytes,
+        keepalive_interval_s=config.keepalive.dial_time_s,
+        keepalive_timeout_s=config.keepalive.dial_timeout_s,
+        keepalive_without_streams=config.keepalive.permit_without_stream,
+        connect_timeout_s=CONNECT_TIMEOUT_S,
+        backoff_max_s=BACKOFF_MAX_S,
+        waiting_calls=WAITING_CALLS,
+    )
+    tls = connecting(files, logger)
+    return DialOptions(limits, tls if files.wanted else None, tls)

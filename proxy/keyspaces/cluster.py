@@ -1,0 +1,174 @@
+"""The proxy's connection to one cluster with keyspaces: logs in as an operator and polls the catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Callable, Collection
+from typing import Final
+
+from google.protobuf.message import DecodeError, Message
+
+from kvorum import keyspaces, methods
+from kvorum.client.exceptions import NOT_ACTIVE
+from kvorum.client.transport.endpoint_sync import EndpointSync
+from kvorum.client.transport.endpoints import Endpoints
+from kvorum.client.transport.health import HealthProber
+from kvorum.client.transport.upstream import PendingCall, Upstream, encode
+from kvorum.errors import Code
+from kvorum.pb.operator_pb2 import Catalog, ListRequest
+from kvorum.pb.rpc_pb2 import AuthenticateRequest, AuthenticateResponse
+from kvorum.proxy.config import ProxyConfig
+from kvorum.proxy.dialing import dialing
+from kvorum.proxy.keyspaces.routing import Copy, Route
+from kvorum.proxy.tenants.namespaces_file import ClusterEntry
+from kvorum.telemetry.log import Logger
+from kvorum.wire.calls import Fields, RpcError
+from kvorum.wire.reply_budget import ReplyBudget
+
+POLL_S: Final = 1.0
+URGENT_POLL_S: Final = 0.02
+"""The interval for keyspaces whose calls are being rejected."""
+TIMEOUT_S: Final = 5.0
+
+_LOGIN_ERRORS: Final = (Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED)
+
+
+class _ClusterUpstream(Upstream):
+    """One keyspace's rejection says nothing about the endpoint."""
+
+    def try_again(self, ticket: PendingCall, text: str = "") -> bool:
+        return text not in NOT_ACTIVE and super().try_again(ticket, text)
+
+    def on_rejection(self, endpoint: object) -> None:
+        """The keyspace's transport looks for the active copy."""
+
+    def _is_idempotent(self, path: str) -> bool:
+        return super()._is_idempotent(keyspaces.route_of(path).removeprefix(keyspaces.ROUTES))
+
+
+class Cluster:
+    """`on_change` gets the names whose copies have changed, or None if any route may be affected."""
+
+    def __init__(
+        self,
+        entry: ClusterEntry,
+        config: ProxyConfig,
+        logger: Logger,
+        on_change: Callable[[Collection[str] | None], None],
+    ) -> None:
+        loop = self._loop = asyncio.get_running_loop()
+        self.entry = entry
+        self._logger = logger
+        self._on_change = on_change
+        endpoints = Endpoints(entry.endpoints, random.choice)
+        self.upstream = _ClusterUpstream(endpoints, dialing(config, logger, entry.tls), logger)
+        self.budget = ReplyBudget(loop.call_later, loop.time)
+        """Per cluster, because a read from a hung cluster keeps its slot."""
+        self.copies: dict[str, list[Copy]] = {}
+        """By name. They stay while the cluster is unreachable."""
+        self.error: str | None = None
+        """Of the last poll; empty after a success, and None before the first."""
+        self.operator: Fields = ()
+        """The metadata that admits a call to a keyspace."""
+        self._token: Fields = ()
+        self._digest: int | None = None
+        self._urgent: set[str] = set()
+        self._wake = asyncio.Event()
+        self._helpers: list[HealthProber | EndpointSync] = [HealthProber(self.upstream)]
+        if config.endpoints_auto_sync_interval_s > 0:
+            self._helpers.append(EndpointSync(self.upstream, config.endpoints_auto_sync_interval_s, logger))
+
+    def refresh(self, name: str) -> None:
+        """Polls this keyspace's entries without waiting for the interval."""
+        self._urgent.add(name)
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Polls until cancelled, and then disconnects."""
+        due_at, pause_s = 0.0, URGENT_POLL_S
+        try:
+            while True:
+                names, self._urgent = self._urgent, set()
+                self._wake.clear()
+                if not names or self._loop.time() >= due_at:
+                    names, due_at = set(), self._loop.time() + POLL_S
+                self._report(await self._poll(names))
+                pause_s = min(2 * pause_s, POLL_S) if self.error else URGENT_POLL_S
+                await asyncio.sleep(pause_s)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout_at(due_at):
+                        await self._wake.wait()
+        finally:
+            for helper in self._helpers:
+                helper.close()
+            await self.upstream.close()
+
+    async def _poll(self, names: set[str]) -> str:
+        """Returns the error, if any."""
+        try:
+            try:
+                await self._read_catalog(names)
+            except RpcError as error:
+                if error.code not in _LOGIN_ERRORS:
+                    raise
+                if self.entry.operator is None:
+                    return f"{error.text}; the namespaces file has no operator login for this cluster"
+                await self._log_in(self.entry.operator.user, self.entry.operator.password)
+                await self._read_catalog(names)
+        except RpcError as error:
+            return keyspaces.UNSUPPORTED if error.code == Code.UNIMPLEMENTED else error.text or Code(error.code).name
+        except (DecodeError, ValueError) as error:
+            return f"malformed response: {error}"
+        return ""
+
+    def _report(self, error: str) -> None:
+        if error != self.error:
+            self.error = error
+            if error:
+                self._logger.warn("cannot read the catalog of a cluster", cluster=self.entry.name, error=error)
+            else:
+                self._logger.info("read the catalog of a cluster", cluster=self.entry.name, keyspaces=len(self.copies))
+            self._on_change(None)
+
+    async def _log_in(self, user: str, password: str) -> None:
+        self._token = ()
+        reply = await self._call(methods.AUTHENTICATE, AuthenticateRequest(name=user, password=password))
+        token = AuthenticateResponse.FromString(reply).token
+        self._token, self.operator = encode({"token": token}), encode({keyspaces.OPERATOR_TOKEN: token})
+
+    async def _read_catalog(self, names: set[str]) -> None:
+        """Reads the entries with these names, or all."""
+        request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest)
+        page = first = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
+        if not names and first.digest == self._digest:
+            return
+        found: dict[str, list[Copy]] = {}
+        while True:
+            for entry in (one.entry for one in page.keyspaces):
+                route = Route(self.entry.name, page.header.cluster_id, entry.id, entry.lineage, entry.epoch)
+                found.setdefault(entry.name, []).append(Copy(route, entry.state, entry.version))
+            if not (page.more and page.keyspaces):
+                break
+            request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
+            page = Catalog.FromString(await self._call(methods.OPERATOR_LIST, request))
+        changed = [name for name in names or {*found, *self.copies} if found.get(name) != self.copies.get(name)]
+        for name in changed:
+            if name in found:
+                self.copies[name] = found[name]
+            else:
+                del self.copies[name]
+        if not names:
+            self._digest = first.digest
+        elif changed:
+            self._digest = None
+        self._on_change(changed)
+
+    async def _call(self, path: str, request: Message) -> bytes:
+        now = self._loop.time()
+        call = self.upstream.ask(path, request.SerializeToString(), self._token, now, now + TIMEOUT_S)
+        await call
+        if call.code:
+            raise RpcError(call.code, call.text)
+        return call.answer

@@ -1,0 +1,285 @@
+"""Dispatches each keyspace tenant's calls to a backend of its own, which lasts as long as the route."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Collection, Coroutine
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum import errors
+from kvorum.errors import ApiError, Code, Status
+from kvorum.proxy.backend import Backend
+from kvorum.proxy.cache.range_cache import CachePool, RangeCache
+from kvorum.proxy.cache.shared import KEYSPACE_PLACES, open_shared
+from kvorum.proxy.callers import Callers
+from kvorum.proxy.keyspaces.cluster import Cluster
+from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
+from kvorum.proxy.keyspaces.routing import Route, choose
+from kvorum.proxy.keyspaces.transport import KeyspaceTransport, patience_s
+from kvorum.proxy.metrics import MetricValues, total
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
+from kvorum.proxy.tenants.namespaces_file import ClusterEntry, NamespacesFile
+from kvorum.proxy.worker_context import WorkerContext
+from kvorum.telemetry.log import Logger
+from kvorum.wire.head import Head
+from kvorum.wire.held_stream import HeldStream
+from kvorum.wire.routes import StreamHandler, StreamOpen, UnaryHandler
+from kvorum.wire.server_calls import ServerStream
+from kvorum.wire.server_connection import ServerConnection
+
+FIRST_POLL_S: Final = 1.0
+"""How long the first routes wait for all catalogs, any of which may have a later epoch."""
+
+CONFIRM_S: Final = 0.5
+"""A call waits this long before it fails for a missing keyspace, which may just have been created."""
+
+ROUTE_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the route to the keyspace has changed")
+
+_COUNTERS: Final = tuple(
+    f"etcd_grpc_proxy_{name}_total" for name in ("cache_hits", "cache_misses", "events_coalescing")
+)
+
+Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+
+@dataclass
+class _Keyspace:
+    """A keyspace that has been called. Its transport and cache survive a move, since calls in flight use them."""
+
+    held: HeldCalls
+    route: Route | None = None
+    """The last one chosen."""
+    transport: KeyspaceTransport | None = None
+    cache: RangeCache | None = None
+    backend: Backend | None = None
+    error: Status = ROUTE_CHANGED
+    """Why it has no backend."""
+
+
+class KeyspaceService:
+    """One worker's clusters and keyspaces. It connects to nothing unless a tenant has a keyspace."""
+
+    def __init__(self, worker: WorkerContext, callers: Callers, pool: CachePool, spawn: Spawn, logger: Logger) -> None:
+        self._worker = worker
+        self._callers = callers
+        self._pool = pool
+        self._spawn = spawn
+        self._logger = logger
+        self._loop = asyncio.get_running_loop()
+        self._clusters: dict[str, Cluster] = {}
+        self._pollers: dict[str, asyncio.Task[None]] = {}
+        self._owners: dict[str, str] = {}
+        self._keyspaces: dict[str, _Keyspace] = {}
+        self._held = HeldTotal()
+        self._first_poll_until = 0.0
+        self._counts = Counter[str]()
+        """Includes the counters of dropped backends and caches."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether any tenant has a keyspace."""
+        return bool(self._owners)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether any cluster responds."""
+        return any(cluster.error == "" for cluster in self._clusters.values())
+
+    def apply(self, file: NamespacesFile) -> None:
+        """Applies a new configuration. A cluster with unchanged endpoints and TLS settings keeps its connection."""
+        config = self._worker.config
+        before, self._owners = self._owners, {one.keyspace: one.name for one in file.tenants if one.keyspace}
+        for name in [name for name in self._keyspaces if self._owners.get(name) != before[name]]:
+            keyspace = self._keyspaces.pop(name)
+            self._disconnect(keyspace, ROUTE_CHANGED)
+            self._drop_cache(keyspace)
+            keyspace.held.release(ROUTE_CHANGED)
+        entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
+        wanted = {one.name: replace(one, operator=one.operator or file.operator) for one in entries if self._owners}
+        for name, cluster in list(self._clusters.items()):
+            entry = wanted.get(name)
+            if entry is not None and (entry.endpoints, entry.tls) == (cluster.entry.endpoints, cluster.entry.tls):
+                cluster.entry = entry
+            else:
+                del self._clusters[name]
+                self._loop.call_later(patience_s(None), self._pollers.pop(name).cancel)  # calls in flight may finish
+        if wanted and not self._clusters:
+            self._first_poll_until = self._loop.time() + FIRST_POLL_S
+            self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
+        for name in wanted.keys() - self._clusters.keys():
+            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all)
+            cluster.upstream.on_change(partial(self._move_watches, name))
+            self._pollers[name] = self._spawn(cluster.run())
+        self._route_all()
+
+    def stop(self) -> None:
+        """Closes long-lived streams at shutdown."""
+        for keyspace in self._keyspaces.values():
+            keyspace.held.release(errors.STOPPED)
+            if keyspace.backend is not None:
+                keyspace.backend.stop(errors.STOPPED)
+
+    def figures(self) -> MetricValues:
+        """Totals of all keyspaces, and the state of each cluster."""
+        if not self.is_used:
+            return dict(self._counts)
+        own: MetricValues = {
+            "kvorum_grpc_proxy_keyspace_held_bytes": self._held.size_bytes,
+            "kvorum_grpc_proxy_keyspace_route_changes_total": 0,
+            "kvorum_grpc_proxy_cluster_up": [[[name], int(one.error == "")] for name, one in self._clusters.items()],
+        }
+        caches = [one.cache.figures() for one in self._keyspaces.values() if one.cache is not None]
+        watches = [one.backend.watches.figures() for one in self._keyspaces.values() if one.backend is not None]
+        return total([own, dict(self._counts), *caches, *watches])
+
+    # Dispatch.
+
+    def unary(self, path: str, default: UnaryHandler) -> UnaryHandler:
+        """The handler of a method. `default` serves the callers without a keyspace."""
+
+        def handle(connection: ServerConnection, stream_id: int, head: Head, message: bytes, since: float = 0) -> None:
+            keyspace = self._find(connection, head) if self._owners else None
+            if keyspace is None:
+                default(connection, stream_id, head, message)
+            elif keyspace.backend is not None:
+                keyspace.backend.unary[path](connection, stream_id, head, message)
+            else:
+                since = since or self._loop.time()
+                resume = partial(retry, connection, stream_id, head, message, since)
+                _hold(keyspace, resume, len(message), head, since)
+
+        def retry(
+            connection: ServerConnection, stream_id: int, head: Head, message: bytes, since: float, error: Status | None
+        ) -> None:
+            if error is not None:
+                connection.fail(stream_id, *error)
+            elif stream_id in connection.streams:
+                handle(connection, stream_id, head, message, since)
+
+        return handle
+
+    def stream(self, path: str, default: StreamOpen) -> StreamOpen:
+        """Like `unary`."""
+
+        def open_stream(stream: ServerStream, head: Head) -> StreamHandler | None:
+            keyspace = self._find(stream.connection, head) if self._owners else None
+            if keyspace is None:
+                return default(stream, head)
+            if keyspace.backend is not None:
+                return keyspace.backend.streams[path](stream, head)
+            held = HeldStream(stream, head)
+            retry(keyspace, held, head, self._loop.time(), None)
+            return held
+
+        def retry(keyspace: _Keyspace, held: HeldStream, head: Head, since: float, error: Status | None) -> None:
+            if error is not None:
+                held.release(error)
+            elif keyspace.backend is not None:
+                held.release(keyspace.backend.streams[path])
+            else:
+                _hold(keyspace, partial(retry, keyspace, held, head, since), 0, head, since)
+
+        return open_stream
+
+    def _find(self, connection: ServerConnection, head: Head) -> _Keyspace | None:
+        try:
+            name = self._callers.resolve_or_wait(connection, head).keyspace
+        except (ApiError, AdmissionPending):
+            return None  # the default handler resolves the caller again, and fails or queues the call
+        keyspace = self._keyspaces.get(name)
+        if keyspace is None and name:
+            held = HeldCalls(self._held, partial(self._refresh, name), self._loop.time, self._loop.call_later)
+            keyspace = self._keyspaces[name] = _Keyspace(held)
+            self._route(name, keyspace)
+        return keyspace
+
+    # Routes.
+
+    def _refresh(self, name: str) -> None:
+        for cluster in self._clusters.values():
+            cluster.refresh(name)
+
+    def _end_first_poll(self) -> None:
+        self._first_poll_until = 0.0
+        self._route_all()
+
+    def _route_all(self, names: Collection[str] | None = None) -> None:
+        for name in list(self._keyspaces if names is None else self._keyspaces.keys() & names):
+            self._route(name, self._keyspaces[name])
+            self._keyspaces[name].held.release()
+
+    def _route(self, name: str, keyspace: _Keyspace) -> None:
+        clusters = self._clusters.values()
+        copies = [copy for cluster in clusters for copy in cluster.copies.get(name, ())]
+        if self._loop.time() < self._first_poll_until and any(cluster.error is None for cluster in clusters):
+            copies = []
+        route = choose(name, copies, keyspace.route, all_responded=all(cluster.error == "" for cluster in clusters))
+        if isinstance(route, Status):
+            if route != keyspace.error and route.code != Code.UNAVAILABLE:
+                self._logger.warn("cannot route a keyspace", keyspace=name, error=route.message)
+            self._disconnect(keyspace, route)
+            return
+        cluster = self._clusters[route.cluster]
+        if route == keyspace.route and keyspace.transport is not None and keyspace.transport.cluster is cluster:
+            return
+        self._disconnect(keyspace, ROUTE_CHANGED)
+        if keyspace.route is not None:
+            self._counts["kvorum_grpc_proxy_keyspace_route_changes_total"] += 1
+            self._logger.info(
+                "the route of a keyspace changed", keyspace=name, cluster=route.cluster, epoch=route.epoch
+            )
+            if keyspace.route.lineage != route.lineage:
+                self._drop_cache(keyspace)
+        if keyspace.transport is None or keyspace.cache is None:
+            try:
+                keyspace.transport, keyspace.cache = KeyspaceTransport(keyspace.held), self._new_cache(route)
+            except OSError as error:
+                self._logger.warn("cannot route a keyspace", keyspace=name, error=str(error))
+                self._loop.call_later(FIRST_POLL_S, self._route_all, [name])
+                return
+        keyspace.route = route
+        keyspace.cache.clear()
+        keyspace.transport.connect(cluster, route)
+        ordered = self._worker.config.serializable_ordering
+        callers = self._callers.within(name)
+        keyspace.backend = Backend(keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered)
+
+    def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
+        backend, keyspace.backend, keyspace.error = keyspace.backend, None, error
+        if backend is not None and keyspace.transport is not None:
+            backend.watches.stop(ROUTE_CHANGED)
+            backend.keep_alives.stop(ROUTE_CHANGED)
+            keyspace.transport.disconnect()
+            self._keep_counters(backend.watches.figures())
+
+    def _new_cache(self, route: Route) -> RangeCache:
+        worker, shared = self._worker, None
+        if worker.run_dir is not None and worker.config.workers > 1:
+            path = Path(worker.run_dir) / f"seen-{route.lineage:x}"
+            shared = open_shared(path, worker.index, worker.config.workers, KEYSPACE_PLACES)
+        return RangeCache(shared=shared, pool=self._pool)
+
+    def _drop_cache(self, keyspace: _Keyspace) -> None:
+        cache, keyspace.cache = keyspace.cache, None
+        if cache is not None:
+            cache.clear()
+            self._keep_counters(cache.figures())
+
+    def _keep_counters(self, figures: dict[str, int]) -> None:
+        self._counts.update({name: figures[name] for name in _COUNTERS if name in figures})
+
+    def _move_watches(self, cluster: str) -> None:
+        for keyspace in list(self._keyspaces.values()):
+            if keyspace.backend is not None and keyspace.route is not None and keyspace.route.cluster == cluster:
+                keyspace.backend.watches.move()
+
+
+def _hold(keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, since: float) -> None:
+    wait_s = patience_s(head.timeout_s)
+    if keyspace.error.code != Code.UNAVAILABLE:
+        wait_s = min(wait_s, CONFIRM_S)
+    keyspace.held.hold(retry, size_bytes, since + wait_s, keyspace.error)

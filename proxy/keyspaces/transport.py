@@ -1,0 +1,157 @@
+"""The transport to one keyspace: adds its path prefix and the operator's token, and follows it through a move.
+
+A call is sent again only after a rejection, which means that it was not applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from kvorum import errors, keyspaces, methods
+from kvorum.client.exceptions import NOT_ACTIVE
+from kvorum.client.transport.standby import MARGIN_S
+from kvorum.client.transport.upstream import PATIENCE_S
+from kvorum.errors import Code, Status
+from kvorum.proxy.keyspaces.cluster import Cluster
+from kvorum.proxy.keyspaces.held_calls import HeldCalls
+from kvorum.proxy.keyspaces.routing import Route
+from kvorum.wire import grpc
+from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
+
+REJECTIONS: Final = NOT_ACTIVE | {errors.OPERATOR_REQUIRED.message}
+
+
+def patience_s(timeout_s: float | None) -> float:
+    """How long a call may be held. It fails before its deadline, so that the client learns that it was not applied."""
+    return PATIENCE_S if timeout_s is None else min(PATIENCE_S, timeout_s - min(MARGIN_S, timeout_s / 4))
+
+
+class _Paths(dict[str, str]):
+    """Upstream paths by method. Reusing a string saves hashing it for the header cache."""
+
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
+
+    def __missing__(self, method: str) -> str:
+        is_health = method in (methods.HEALTH_CHECK, methods.HEALTH_WATCH)
+        path = self[method] = method if is_health else self._prefix + method
+        return path
+
+
+class KeyspaceTransport:
+    """A Transport for the copies of one lineage."""
+
+    def __init__(self, held: HeldCalls) -> None:
+        self.held = held
+        self.loop = asyncio.get_running_loop()
+        self.cluster: Cluster | None = None
+        self.paths = _Paths("")
+        self.streams: dict[_Responses, ClientStream] = {}
+
+    def connect(self, cluster: Cluster, route: Route) -> None:
+        """Sends further calls to this copy."""
+        self.cluster, self.paths = cluster, _Paths(keyspaces.path_prefix(route.id, route.epoch))
+
+    def disconnect(self) -> None:
+        """Holds further calls. Streams end as rejected: at a frozen copy, a Lock would wait for ever."""
+        self.cluster = None
+        for stream in list(self.streams.values()):
+            if stream.connection is not None:
+                stream.connection.abandon(stream, *errors.NO_KEYSPACE)
+            else:
+                stream.finish(*errors.NO_KEYSPACE, grpc.NO_METADATA)
+
+    def call(
+        self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
+    ) -> None:
+        """See Upstream."""
+        _Call(self, path, message, done, metadata or (), timeout_s).send(timeout_s)
+
+    def open(
+        self, path: str, handler: CallHandler, metadata: Fields | None = None, timeout_s: float | None = None
+    ) -> ClientStream:
+        """See Upstream."""
+        cluster = self.cluster
+        if cluster is None:
+            self.held.refresh()
+            stream = ClientStream(path, (), None, handler)
+            self.loop.call_soon(stream.finish, *errors.NO_KEYSPACE, grpc.NO_METADATA)
+            return stream
+        responses = _Responses(self, handler)
+        stream = cluster.upstream.open(self.paths[path], responses, (metadata or ()) + cluster.operator, timeout_s)
+        self.streams[responses] = stream
+        return stream
+
+
+class _Call:
+    """A unary call; the upstream calls it with the outcome."""
+
+    __slots__ = ("_done", "_message", "_metadata", "_path", "_paths", "_started_at", "_timeout_s", "_transport")
+
+    def __init__(
+        self,
+        transport: KeyspaceTransport,
+        path: str,
+        message: bytes,
+        done: UnaryDone,
+        metadata: Fields,
+        timeout_s: float | None,
+    ) -> None:
+        self._transport = transport
+        self._path = path
+        self._message = message
+        self._done = done
+        self._metadata = metadata
+        self._timeout_s = timeout_s
+        self._started_at = transport.loop.time()
+
+    @property
+    def receive_pieces(self) -> Any:
+        """See PIECEWISE_BYTES."""
+        return getattr(self._done, "receive_pieces", None)
+
+    def send(self, timeout_s: float | None) -> None:
+        cluster = self._transport.cluster
+        if cluster is None:
+            self._hold(errors.NO_KEYSPACE.message)
+        else:
+            paths = self._paths = self._transport.paths
+            cluster.upstream.call(paths[self._path], self._message, self, self._metadata + cluster.operator, timeout_s)
+
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
+        if not code or text not in REJECTIONS:
+            self._done(code, text, reply)
+        elif self._paths is self._transport.paths:
+            self._hold(text)
+        else:
+            self._retry(None)
+
+    def _hold(self, text: str) -> None:
+        give_up_at = self._started_at + patience_s(self._timeout_s)
+        self._transport.held.hold(self._retry, len(self._message), give_up_at, Status(Code.UNAVAILABLE, text))
+
+    def _retry(self, error: Status | None) -> None:
+        if error is not None:
+            self._done(*error, b"")
+        else:
+            elapsed_s = self._transport.loop.time() - self._started_at
+            self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)
+
+
+class _Responses:
+    """Observes the end of a stream. Its owner opens it again after a rejection."""
+
+    def __init__(self, transport: KeyspaceTransport, handler: CallHandler) -> None:
+        self._transport = transport
+        self._handler = handler
+        self.on_message = handler.on_message
+        self.on_writable = handler.on_writable
+
+    def on_end(self, code: int, text: str, trailers: grpc.Metadata) -> None:
+        self._transport.streams.pop(self, None)
+        if text in REJECTIONS:
+            self._transport.held.refresh()
+            if text not in NOT_ACTIVE:  # the proxy's login has expired, not the tenant's
+                code, text = errors.NO_KEYSPACE
+        self._handler.on_end(code, text, trailers)

@@ -1,0 +1,85 @@
+"""Routing, held calls, the shared cache bound and the fields of the namespaces file."""
+
+import pytest
+
+from kvorum import errors
+from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.proxy.cache.range_cache import CachePool, RangeCache
+from kvorum.proxy.keyspaces.held_calls import KEYSPACE_BYTES, HeldCalls, HeldTotal
+from kvorum.proxy.keyspaces.routing import Copy, Route, choose
+from kvorum.proxy.tenants.namespaces_file import NamespacesFileError, parse_namespaces_file
+
+OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)
+
+
+@pytest.mark.parametrize(
+    ("copies", "previous", "expected"),
+    [
+        ({OLD: "FROZEN", NEW._replace(epoch=1): "REPLICA"}, None, OLD),
+        ({OLD: "FROZEN", NEW: "ACTIVE"}, OLD, NEW),
+        ({OLD: "ACTIVE", NEW: "ACTIVE"}, None, NEW),
+        ({OLD: "ACTIVE", OLD._replace(cluster="alias"): "ACTIVE"}, None, OLD),
+        ({OLD: "ACTIVE"}, NEW._replace(lineage=8), OLD),
+        ({OLD: "ACTIVE"}, NEW, "no active copy"),
+        ({OLD: "RETIRED"}, OLD, "no active copy"),
+        ({OLD: "ACTIVE", OLD._replace(cluster="restored", cluster_id=3): "ACTIVE"}, OLD, "several active copies"),
+        ({OLD: "ACTIVE", NEW._replace(lineage=8): "ACTIVE"}, OLD, "unrelated"),
+        ({}, OLD, "does not exist"),
+    ],
+)
+def test_choice(copies, previous, expected):
+    listed = [Copy(route, CatalogEntry.State.Value(state), 1) for route, state in copies.items()]
+    chosen = choose("a", listed, previous, all_responded=True)
+    assert expected in chosen.message if isinstance(expected, str) else chosen == expected
+
+
+def test_a_keyspace_may_exist_in_an_unreachable_cluster():
+    assert choose("a", [], None, all_responded=False).code == errors.Code.UNAVAILABLE
+
+
+def test_held_calls_are_bounded_by_bytes_and_deadline():
+    total, timers, outcomes = HeldTotal(), [], []
+    held = HeldCalls(total, lambda: None, lambda: 5.0, lambda _delay, callback: timers.append(callback))
+    for size_bytes, give_up_at in ((0, 1.0), (KEYSPACE_BYTES, 9.0), (0, 9.0)):
+        held.hold(outcomes.append, size_bytes, give_up_at, errors.IS_FROZEN)
+    assert outcomes == []
+    for timer in timers:
+        timer()
+    assert outcomes == [errors.IS_FROZEN, errors.REQUEST_TOO_MANY_REQUESTS, None]
+    assert total.size_bytes == 0
+
+
+def test_caches_share_one_bound():
+    pool = CachePool(50_000)
+    caches = [RangeCache(pool=pool) for _ in range(20)]
+    for number in range(500):
+        key, cache = b"%d" % number, caches[number * 7 % 20]
+        cache.put((b"", key), key, b"", 1, bytes(1000), 0.0)
+        assert cache.get(b"", key, 0.0) is not None
+        if number % 50 == 0:
+            cache.clear()
+        assert pool.size_bytes == sum(one.size_bytes for one in caches) <= 50_000
+
+
+A = "{name: a, keyspace: a, default: true}"
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("tenants: [{name: a, keyspace: A/b, default: true}]", "lower-case"),
+        ("tenants: [{name: a, keyspace: a, namespace: a/, default: true}]", "not both"),
+        ("tenants: [{name: a, keyspace: a, users: [u]}]", "users of its own"),
+        ("tenants: [{name: a, keyspace: a, default: true, limits: {bytes: 1}}]", "--quota"),
+        (f"tenants: [{A}, {{name: b, keyspace: a, authorities: [b]}}]", "already"),
+        (f"tenants: [{A}, {{name: b, namespace: b/, users: [b]}}]", "identified by users"),
+        (f"tenants: [{A}]\nclusters: []", "omit it"),
+        (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: []}}]", "no endpoint"),
+        (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['ftp://h:1']}}]", "unknown scheme"),
+        (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1'], tls: {{cert: c}}}}]", "together"),
+        (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1']}}, {{name: c, endpoints: ['h:2']}}]", "twice"),
+    ],
+)
+def test_invalid_files(text, error):
+    with pytest.raises(NamespacesFileError, match=error):
+        parse_namespaces_file(text, "file")

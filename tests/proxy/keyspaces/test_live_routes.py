@@ -1,0 +1,173 @@
+"""Tenants over two clusters, with mTLS and authentication."""
+
+import os
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
+
+import pytest
+
+from kvorum import EtcdError, NoSpace
+from loadtest.harness.fleet import running_fleet, tenant
+from loadtest.harness.launcher import reference_tool, wait_until
+from loadtest.harness.secure_cluster import PASSWORD
+
+TENANTS = [
+    *map(tenant, ("moving", "east", "west", "late", "twice", "small")),
+    tenant("limited", limits={"write_bytes_per_second": 1000, "read_bytes_per_second": 1000, "watches": 1}),
+]
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    with running_fleet(2, flags={"bcrypt-cost": "4"}) as fleet:
+        fleet.write_file(TENANTS)
+        fleet.run(0, "create", "east")
+        fleet.run(1, "create", "west")
+        yield fleet
+
+
+@pytest.fixture(scope="module")
+def proxy(fleet):
+    with fleet.proxy() as proxy:
+        yield proxy
+
+
+def fails(call, text):
+    try:
+        call()
+    except EtcdError as error:
+        return text in str(error)
+    return False
+
+
+def reload(proxy):
+    count = len(proxy.logged("reloaded"))
+    os.kill(proxy.pid, signal.SIGHUP)
+    wait_until(lambda: len(proxy.logged("reloaded")) > count, "the reload")
+
+
+def test_writes_a_watch_and_a_queued_lock_survive_two_moves(fleet, proxy):
+    fleet.run(0, "create", "moving")
+    with fleet.client(proxy, "moving") as db:
+        db.add_user("root", "own")
+        db.grant_role("root", "root")
+        db.enable_auth()
+    stop = Event()
+    with fleet.client(proxy, "moving", user="root", password="own") as db, ThreadPoolExecutor() as pool:
+
+        def write():
+            count = 0
+            while not stop.wait(0.005):
+                db.put("k", str(count))
+                count += 1
+            return count
+
+        def lock():
+            with db.lock("l"):
+                return stop.is_set()
+
+        with db.watch("k") as changes:
+            with db.lock("l"):
+                waiting, writing = pool.submit(lock), pool.submit(write)
+                try:
+                    for source in (0, 1):
+                        fleet.run(source, "move", "moving", "--freeze-timeout=30s", to=1 - source)
+                finally:
+                    stop.set()
+            assert waiting.result(30)
+            count = writing.result(30)
+            assert [int(next(changes).events[0].value) for _ in range(count)] == list(range(count))
+        assert db.get("k").version == count > 0
+
+
+def test_a_keyspace_is_served_from_its_creation_to_its_deletion(fleet, proxy):
+    with fleet.client(proxy, "late") as db:
+        for cluster in (0, 1):
+            wait_until(lambda: fails(lambda: db.get("k", serializable=True), '"late" does not exist'), "the error")
+            fleet.run(cluster, "create", "late")
+            assert db.get("k", serializable=True) is None
+            db.put("k", "v")
+            assert db.get("k", serializable=True).mod_revision == 2
+            fleet.run(cluster, "delete", "late", "--yes")
+
+
+def test_unrelated_keyspaces_with_one_name_are_refused(fleet, proxy):
+    for cluster in (0, 1):
+        fleet.run(cluster, "create", "twice")
+    with fleet.client(proxy, "twice") as db:
+        wait_until(lambda: fails(lambda: db.get("k"), "unrelated keyspaces"), "the error")
+        fleet.run(0, "delete", "twice", "--yes")
+        db.put("k", "v")
+
+
+def test_quota_and_snapshot_are_the_tenants_own(fleet, proxy, tmp_path):
+    fleet.run(0, "create", "small", "--quota=100KiB")
+    with fleet.client(proxy, "small") as small, fleet.client(proxy, "east") as east:
+        with pytest.raises(NoSpace):
+            for _ in range(100):
+                small.put("own-key", bytes(10_000))
+        east.put("foreign-key", "v")
+    tls, file = fleet.tls("small"), tmp_path / "small.db"
+    flags = [
+        f"--endpoints=https://{proxy.address}",
+        f"--cacert={tls.ca}",
+        f"--cert={tls.certificate}",
+        f"--key={tls.key}",
+    ]
+    subprocess.run([reference_tool("etcdctl"), *flags, "snapshot", "save", file], check=True, timeout=60)
+    assert b"own-key" in file.read_bytes() and b"foreign-key" not in file.read_bytes()
+
+
+def test_limits(fleet, proxy):
+    fleet.run(1, "create", "limited")
+    with fleet.client(proxy, "limited") as db:
+        with db.watch("k"):
+            assert fails(lambda: db.watch("other").__enter__(), "watches is 1")
+        db.put("k", bytes(500_000))
+        assert fails(lambda: db.put("k", "v"), "write_bytes_per_second")
+        assert len(db.get("k").value) == 500_000
+        assert fails(lambda: db.get("k"), "read_bytes_per_second")
+
+
+def test_a_hung_cluster_affects_only_its_tenants(fleet, proxy):
+    (member,) = fleet.clusters[0].members
+    member.suspend()
+    try:
+        with fleet.proxy() as new:
+            for server in (proxy, new):
+                with fleet.client(server, "west") as west, fleet.client(server, "east", timeout=0.5) as east:
+                    assert fails(lambda: east.get("k"), "")
+                    west.put("k", "v")
+    finally:
+        member.resume()
+
+
+def test_the_proxy_logs_in_again(fleet, proxy):
+    cluster = fleet.clusters[1]
+    with fleet.client(proxy, "west") as db, db.watch("again") as changes:
+        with cluster.client(cluster.addresses) as root:
+            root.change_password("root", PASSWORD)
+        cluster.members[0].restart()
+        db.put("again", "v")
+        assert next(changes).events[0].value == b"v"
+
+
+def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(fleet):
+    first, second = ({"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(fleet.clusters))
+    fleet.write_file([tenant("east"), tenant("west")], clusters=[first])
+    try:
+        with fleet.proxy() as proxy, fleet.client(proxy, "west") as west, fleet.client(proxy, "east") as east:
+            east.put("owner", "east")
+            assert fails(lambda: west.get("k"), "does not exist")
+            second |= {"tls": fleet.clusters[1].client_flags, "operator": {"user": "root", "password": PASSWORD}}
+            fleet.write_file([tenant("east"), tenant("west")], clusters=[first, second])
+            reload(proxy)
+            west.put("owner", "west")
+            fleet.write_file([tenant("east", keyspace="west")], clusters=[second])
+            reload(proxy)
+            assert east.get("owner").value == b"west"
+            assert fails(lambda: west.get("k"), "no namespace")
+    finally:
+        fleet.write_file(TENANTS)
