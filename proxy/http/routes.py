@@ -58,10 +58,9 @@ class HttpRoutes:
         elif exchange.method not in ("GET", "HEAD"):
             headers = (TEXT, NO_SNIFF, (b"Allow", b"GET"))
             exchange.respond(405, headers, b"Method Not Allowed\n")
-        elif keyspaces is not None and path.endswith("/health"):
-            # A load balancer must not drop every proxy because one cluster is down.
-            _send_health(exchange, None if keyspaces.is_serving else "cannot read the catalog of any cluster")
-        elif keyspaces is not None and self._is_client_port:
+        elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
+            _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
+        elif keyspaces is not None and self._is_client_port and path.endswith("/metrics"):
             exchange.respond(
                 403, (TEXT, NO_SNIFF), b"with keyspace tenants, metrics are served only at --metrics-addr\n"
             )

@@ -10,6 +10,7 @@ import os
 import socket
 import struct
 import threading
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
@@ -60,9 +61,10 @@ class Worker(Protocol):
 class _Job:
     """A password to hash or verify, and the callers waiting for it."""
 
-    __slots__ = ("callers", "hashed", "password")
+    __slots__ = ("alike", "callers", "hashed", "password")
 
-    def __init__(self, password: bytes, hashed: bytes | None) -> None:
+    def __init__(self, password: bytes, hashed: bytes | None, alike: tuple[bytes, bytes] | None = None) -> None:
+        self.alike = alike
         self.password = password
         self.hashed = hashed
         self.callers: dict[int, Done] = {}
@@ -113,10 +115,17 @@ class PasswordQueue:
         number = self._alike.get(alike)
         if number is None:
             number = self._alike[alike] = self._next
-            caller = self._add(_Job(text, hashed), done)
+            caller = self._add(_Job(text, hashed, alike), done)
         else:
             caller = self._join(self._waiting.get(number) or self._running[number], done)
         return lambda: self._leave(number, caller)
+
+    def for_keyspace(self) -> PasswordQueue:
+        """A queue that passes one job at a time to this one, so that a tenant's logins cannot starve the others."""
+        worker = _OneAtATime(self._add)
+        queue = PasswordQueue(self._cost, worker)
+        worker.queue = weakref.ref(queue)
+        return queue
 
     def on_answer(self, packet: bytes) -> None:
         """Handles a result from the worker."""
@@ -157,8 +166,8 @@ class PasswordQueue:
                 self._forget(job)
 
     def _forget(self, job: _Job) -> None:
-        if job.hashed is not None:
-            del self._alike[job.password, job.hashed]
+        if job.alike is not None:
+            del self._alike[job.alike]
 
     def _answer(self, job: _Job, result: object) -> None:
         self._callers -= len(job.callers)
@@ -177,6 +186,30 @@ class PasswordQueue:
         if job.hashed is not None:
             hashed = job.hashed if 0 < cost_of(job.hashed) <= self.max_cost else settings + b"." * 53  # a dummy hash
         return HEAD.pack(number, len(hashed)) + hashed + job.password
+
+
+class _OneAtATime:
+    """The Worker of a keyspace's queue."""
+
+    slots = 1
+    queue: Callable[[], PasswordQueue | None]
+
+    def __init__(self, add: Callable[[_Job, Done], int]) -> None:
+        self._add = add
+
+    def send(self, packet: bytes) -> None:
+        queue = self.queue()
+        assert queue is not None
+        number, length = HEAD.unpack_from(packet)
+        hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
+
+        def done(result: Status | str | bool) -> None:
+            if isinstance(result, Status):
+                queue.on_worker_gone()
+            else:
+                queue.on_answer(HEAD.pack(number, bool(result)) + (result.encode() if isinstance(result, str) else b""))
+
+        self._add(_Job(password, hashed if cost_of(hashed) else None), done)
 
 
 def cost_of(hashed: bytes) -> int:

@@ -102,7 +102,7 @@ class Scope:
             case _, methods.OBSERVE:
                 return self._locks.observe
             case _, methods.AUTHENTICATE:
-                return guarded(member, auth.Authenticator(member.calls, self._tokens, shared.passwords).authenticate)
+                return guarded(member, auth.Authenticator(member.calls, self._tokens, self._passwords).authenticate)
             case _, methods.MEMBER_LIST:
                 return cluster.member_list(member)
             case "KV", _:
@@ -110,12 +110,16 @@ class Scope:
             case "Lease", _:
                 return lease.unary(member, shared.random_id)[method]
             case "Auth", _:
-                return auth.unary(member, shared.passwords)[method]
+                return auth.unary(member, self._passwords)[method]
             case "Maintenance", _:
                 return maintenance.unary(member, shared.states, in_keyspace=True)[method]
             case "Operator", _:
                 return operator.unary(member)[method]
         return self._locks.unary()[method]
+
+    @cached_property
+    def _passwords(self) -> PasswordQueue:
+        return self._shared.passwords.for_keyspace()
 
     @cached_property
     def _locks(self) -> LockService:

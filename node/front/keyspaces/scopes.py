@@ -55,13 +55,12 @@ class Scopes:
             self._opening[address].append(done)
         else:
             self._opening[address] = [done]
-            look_up(
-                KeyspaceCalls(self._shared.calls, *address),
-                Op.ACCESS,
-                b"",
-                LINEARIZABLE,
-                partial(self._on_access, address),
-            )
+            self._look_up(address, 0)
+
+    def _look_up(self, address: Address, flags: int) -> None:
+        """The first read is local, so that serializable reads need no quorum. A rejection is confirmed linearizably."""
+        calls = KeyspaceCalls(self._shared.calls, *address)
+        look_up(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
 
     def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
         """A scope's handler, which `handlers` then holds."""
@@ -71,7 +70,7 @@ class Scopes:
         scope.was_used = True
         return self.handlers[path][1]
 
-    def _on_access(self, address: Address, reply: bytes | Status) -> None:
+    def _on_access(self, address: Address, flags: int, reply: bytes | Status) -> None:
         # A notice may overtake the reply. If it is the older one, another follows.
         notice = self._notices.pop(address, None)
         result: Scope | Status
@@ -80,6 +79,9 @@ class Scopes:
         else:
             with_users, state = ACCESS.unpack_from(notice or reply)
             result = _ending(address[1], state) or self._add(address, with_users, state)
+        if isinstance(result, Status) and not flags:
+            self._look_up(address, LINEARIZABLE)
+            return
         for done in self._opening.pop(address):
             done(result)
 

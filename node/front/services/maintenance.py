@@ -25,6 +25,7 @@ from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
+    AlarmType,
     DefragmentRequest,
     DowngradeRequest,
     HashKVRequest,
@@ -67,6 +68,20 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
             return
         if request.action not in AlarmRequest.AlarmAction.values():
             sink.fail(token, *UNKNOWN_ALARM_ACTION)
+        elif in_keyspace and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
+            sink.fail(token, *errors.NOT_IN_KEYSPACE)
+        elif in_keyspace and request.action == AlarmRequest.DEACTIVATE:
+            done = partial(disarm_below_quota, sink, token, caller, message)
+            calls.read(CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, OWN)
+        else:
+            calls.propose(sink, token, Op.ALARM, message, caller.user)
+
+    def disarm_below_quota(sink: Sink, token: int, caller: Caller, message: bytes, reply: bytes | Status) -> None:
+        """Only the alarm enforces a quota. Apply cannot decide this: members compact at their own pace."""
+        if isinstance(reply, Status):
+            sink.fail(token, *reply)
+        elif 0 < (usage := Description.FromString(reply)).quota_bytes <= usage.used_bytes:
+            sink.fail(token, *errors.NO_SPACE)
         else:
             calls.propose(sink, token, Op.ALARM, message, caller.user)
 

@@ -19,7 +19,7 @@ from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.backup.checksum import CHECKSUM_BYTES
 from kvorum.node.front.member import AnyHead, Caller, Member, admit, identified, identify, permit
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import OWN, Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from kvorum.runtime.side_thread import RunInThread
 
@@ -28,7 +28,7 @@ MAX_SNAPSHOTS: Final = 16
 
 RESERVED: Final = 4
 MAX_PER_KEYSPACE: Final = 2
-"""So that tenants cannot block the cluster's backups, nor one tenant the others'."""
+"""So that tenants cannot block the cluster's backups or a move, nor one tenant the others'."""
 
 BLOB_BYTES: Final = 32 << 10
 PIECE_BYTES: Final = 8 * BLOB_BYTES
@@ -120,13 +120,14 @@ class SnapshotCall:
         identify(self._member, self._caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
-        permit(self._member, user, Op.IS_ROOT, b"", self._ask, self._end)
+        permit(self._member, user, Op.IS_ROOT, b"", lambda: self._ask(is_operator=user == OWN), self._end)
 
-    def _ask(self) -> None:
+    def _ask(self, *, is_operator: bool) -> None:
         if self._ended:
             return
         own = sum(isinstance(stream, SnapshotCall) for stream in self._member.streams) if self.keyspace_id else 0
-        if self._service.in_flight >= MAX_SNAPSHOTS - RESERVED * bool(own) or own > MAX_PER_KEYSPACE:
+        reserved = 0 if not own else RESERVED // 2 if is_operator else RESERVED
+        if self._service.in_flight >= MAX_SNAPSHOTS - reserved or own > MAX_PER_KEYSPACE:
             self._end(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._service.ask(self)

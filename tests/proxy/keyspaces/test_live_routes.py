@@ -9,6 +9,8 @@ from threading import Event
 import pytest
 
 from kvorum import EtcdError, NoSpace
+from kvorum.client import api
+from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import reference_tool, wait_until
 from loadtest.harness.secure_cluster import PASSWORD
@@ -109,6 +111,13 @@ def test_quota_and_snapshot_are_the_tenants_own(fleet, proxy, tmp_path):
             for _ in range(100):
                 small.put("own-key", bytes(10_000))
         east.put("foreign-key", "v")
+        (alarm,) = small.call(api.ALARM, AlarmRequest()).alarms
+        disarm = AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm)
+        with pytest.raises(NoSpace):
+            small.call(api.ALARM, disarm)
+        small.call(api.COMPACT, CompactionRequest(revision=small.status().revision, physical=True))
+        small.call(api.ALARM, disarm)
+        small.put("own-key", "v")
     tls, file = fleet.tls("small"), tmp_path / "small.db"
     flags = [
         f"--endpoints=https://{proxy.address}",
