@@ -10,7 +10,7 @@ PARALLEL = --numprocesses=$(or $(JOBS),4) --dist=loadfile --no-loadscope-reorder
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: docs reference run cluster test test-full test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
+.PHONY: docs reference run cluster tenants moves test test-full test-fast lint types compiled-tests proto bench soak loadtest crash damage restarts cutover sim upgrade test-lowest clean help
 
 help:  ## this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -38,6 +38,9 @@ run: $(VENV)/installed  ## a member on 127.0.0.1:2379, data in ./default.kvorum
 
 cluster: $(VENV)/installed  ## three members on 127.0.0.1:2379, 22379 and 32379, data in ./cluster.kvorum
 	exec $(BIN)/python -m ops.local_cluster $(ARGS)
+
+tenants: $(VENV)/installed  ## two clusters and a proxy with two keyspace tenants on port 23790, with temporary data
+	exec $(BIN)/python -m ops.local_tenants $(ARGS)
 
 test: lint  ## the whole test suite, with lint and types; JOBS=4 files at a time
 	$(MAKE) --no-print-directory --jobs=2 types compiled-tests
@@ -98,6 +101,9 @@ restarts: $(VENV)/installed-test  ## 30 rolling restarts with mTLS and authentic
 
 cutover: $(VENV)/installed-test  ## moves Go clients to a replica and checks that nothing is lost (needs Go): from kvorum, or ETCD=BINARY
 	$(BIN)/python -m loadtest.cutover.scenario $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
+
+moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, with kills and a stale proxy (needs Go)
+	$(BIN)/python -m loadtest.keyspaces.moves $(ARGS)
 
 sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)

@@ -7,6 +7,8 @@ or out of order.
 
 import argparse
 import contextlib
+import json
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -18,6 +20,7 @@ from kvorum.durations import parse_duration_ns
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind
 from loadtest.harness.proxies import running_gateway, running_proxy
+from loadtest.harness.replicas import tool
 
 ROOT = Path(__file__).resolve().parent.parent
 SCENARIOS = Path(__file__).with_name("scenarios")
@@ -26,6 +29,7 @@ TARGETS = ("member", "proxy", "gateway", "gateway+proxy")
 INTERRUPTED_S = 30.0
 """The time that locust has to exit after Ctrl-C."""
 NOISY_NEIGHBOUR = "noisy_neighbour"
+TENANT_MOVE = "tenant_move"
 
 
 def names() -> list[str]:
@@ -94,8 +98,27 @@ def locust_command(host: str, options: argparse.Namespace, stem: Path) -> list[s
     return command
 
 
+def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[str]:
+    """Creates the keyspace and the namespaces file of `tenant_move`, and returns the scenario's options."""
+
+    def command(at: Sequence[str], *arguments: str) -> list[str]:
+        return [tool("kvorumctl"), f"--endpoints={','.join(at)}", "keyspace", *arguments]
+
+    subprocess.run(command(east, "create", "load"), check=True)
+    clusters = [{"name": "east", "endpoints": east}, {"name": "west", "endpoints": west}]
+    path.write_text(
+        json.dumps({"clusters": clusters, "tenants": [{"name": "load", "keyspace": "load", "default": True}]})
+    )
+    return [
+        f"--{name}-command=" + shlex.join(command(source, "move", "load", f"--to={','.join(target)}"))
+        for name, source, target in (("move", east, west), ("return", west, east))
+    ]
+
+
 def run(options: argparse.Namespace, others: Sequence[str]) -> int:
     """Starts the servers, runs locust with the extra options, stops the servers, and returns locust's exit status."""
+    if options.scenario == TENANT_MOVE and ("proxy" not in options.target or options.kind is not Kind.KVORUM):
+        sys.exit(f"{TENANT_MOVE} needs kvorum's proxy: pass --target=proxy, or TARGET=proxy to make")
     stem = options.results.resolve() / f"{options.scenario}-{options.target}-{datetime.now():%Y%m%d-%H%M%S}"
     stem.parent.mkdir(parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
@@ -103,9 +126,12 @@ def run(options: argparse.Namespace, others: Sequence[str]) -> int:
         addresses = cluster.addresses
         if "proxy" in options.target:
             flags = {}
-            if tenants_by_name(options):
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-                path = directory / "namespaces.yaml"
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "namespaces.yaml")
+            if options.scenario == TENANT_MOVE:
+                second = stack.enter_context(running_cluster(options.kind, options.members))
+                others = [*prepare_move(addresses, second.addresses, path), *others]
+                flags["namespaces-file"] = str(path)
+            elif tenants_by_name(options):
                 path.write_text(namespaces_file(options.tenants, options.noisy_limit))
                 flags["namespaces-file"] = str(path)
             addresses = [stack.enter_context(running_proxy(options.kind, addresses, flags)).address]

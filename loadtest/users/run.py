@@ -56,6 +56,9 @@ class Run:
     rate: ClassVar[float] = 0.0
     """The default of --user-rate, in tasks per second per user; 0 is unlimited."""
 
+    streams_move = False
+    """Whether streams are expected to end with UNAVAILABLE."""
+
     @staticmethod
     def add_options(parser: LocustArgumentParser) -> None:
         """Adds the scenario's options, which also appear in the web UI."""

@@ -80,7 +80,10 @@ class _Stream(ABC, Generic[Request, Reply]):
             finally:
                 self._requests.put(None)
             if not self._closed:
-                self.run.failed("stream", self.name, 0.0, error)
+                if self.run.streams_move and isinstance(error, CallError) and error.code is grpc.StatusCode.UNAVAILABLE:
+                    self.run.done("stream", f"{self.name} reopened", 0.0)
+                else:
+                    self.run.failed("stream", self.name, 0.0, error)
                 gevent.sleep(_REOPEN_S)
                 self._requests = queue.SimpleQueue()
                 self.on_open()

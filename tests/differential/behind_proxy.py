@@ -43,6 +43,11 @@ def _elsewhere() -> Elsewhere | None:
 
 ELSEWHERE: Final = _elsewhere()
 
+SECOND_KEYSPACE: Final = os.environ.get("KVORUM_SECOND_KEYSPACE", "")
+"""If set, KVORUM_PROXY leads to a keyspace, and this address to another for the rows that enable authentication."""
+
+_CONCERNS_THE_CLUSTER: Final = re.compile(r"\b(Hash|Defragment|MoveLeader|Downgrade|Member[A-Z]\w+)Request")
+
 _COMPACTS: Final = "api.compact("
 """What the source of a row says that holds while others write, but not while they compact."""
 
@@ -74,11 +79,13 @@ def applies(metafunc: pytest.Metafunc) -> bool:
     """Whether the row is asked through a proxy as well; at a shared one, if it holds while others write, too."""
     if metafunc.module.__name__ not in MODULES:
         return False
-    if {"realm_off", "world"} & set(metafunc.fixturenames) and ELSEWHERE is not None:
-        return False  # the others would be shut out
     source = inspect.getsource(metafunc.function)
     if _ANSWERED_BY_THE_PROXY.search(source) is not None:
         return False
+    if SECOND_KEYSPACE:
+        return _CONCERNS_THE_CLUSTER.search(source) is None
+    if {"realm_off", "world"} & set(metafunc.fixturenames) and ELSEWHERE is not None:
+        return False  # the others would be shut out
     return ELSEWHERE is None or _holds_beside_others(metafunc, source, ELSEWHERE)
 
 

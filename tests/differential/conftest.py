@@ -61,7 +61,8 @@ def server(route: str, request: pytest.FixtureRequest) -> Server:
 @pytest.fixture
 def api(kind: Kind, server: Server, route: str) -> Iterator[Side]:
     """The shared server, under a key prefix of the test's own."""
-    with Side(kind, server, behind_proxy.ELSEWHERE if route == "proxied_server" else None) as side:
+    is_shared = route == "proxied_server" and not behind_proxy.SECOND_KEYSPACE
+    with Side(kind, server, behind_proxy.ELSEWHERE if is_shared else None) as side:
         yield side
 
 
@@ -82,6 +83,9 @@ def servers_with_users() -> Iterator[Callable[[Kind], Server]]:
 @pytest.fixture(scope="module")
 def proxy_with_users(servers_with_users: Callable[[Kind], Server]) -> Iterator[Server]:
     """A gateway and a proxy before kvorum's."""
+    if behind_proxy.SECOND_KEYSPACE:
+        yield behind_proxy.Elsewhere(behind_proxy.SECOND_KEYSPACE, "")
+        return
     with start_behind(servers_with_users(Kind.KVORUM)) as proxy:
         yield proxy
 
@@ -91,9 +95,7 @@ def realm_off(
     kind: Kind, route: str, servers_with_users: Callable[[Kind], Server], request: pytest.FixtureRequest
 ) -> Iterator[Realm]:
     """A server without keys, users and roles."""
-    server = servers_with_users(kind)
-    if route == "proxied_server":
-        server = request.getfixturevalue("proxy_with_users")
+    server = request.getfixturevalue("proxy_with_users") if route == "proxied_server" else servers_with_users(kind)
     realm = Realm(kind, server.address)
     realm.empty()
     yield realm

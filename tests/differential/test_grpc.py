@@ -19,6 +19,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest, RangeResponse, StatusRequest
 from tests.calls import OK
+from tests.differential.behind_proxy import ELSEWHERE
 from tests.differential.side import Side, differs
 
 RANGE = "/etcdserverpb.KV/Range"
@@ -89,7 +90,12 @@ def text(headers: object) -> dict[str, str]:
 
 
 def head(path: str = RANGE, **other: str) -> Headers:
-    fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "localhost"}
+    fields = {
+        ":method": "POST",
+        ":scheme": "http",
+        ":path": path,
+        ":authority": ELSEWHERE.address if ELSEWHERE else "localhost",
+    }
     fields |= {"content-type": "application/grpc", "te": "trailers"}
     fields |= {name.replace("_", "-"): value for name, value in other.items()}
     return list(fields.items())

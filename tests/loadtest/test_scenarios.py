@@ -115,7 +115,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Ended]:
 
 
 def test_all_scenarios_are_tried() -> None:
-    assert run_scenario.names() == sorted(EXPECTED)
+    assert run_scenario.names() == sorted([*EXPECTED, run_scenario.TENANT_MOVE])  # that one needs two clusters
 
 
 @pytest.mark.parametrize("name", EXPECTED)
@@ -200,6 +200,7 @@ class Made(NamedTuple):
     "made",
     [
         Made("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
+        Made("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
         Made(
             "noisy_neighbour",
             "proxy",

@@ -3,10 +3,15 @@
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { fill, h } from "/console/dom.js";
+import { plot } from "/console/plots.js";
 import { gauge, table } from "/console/tables.js";
 
 const EVERY_MS = 5000;
 const FIRST_MS = 1000; // a rate needs two samples
+const MAX_SAMPLES = 360; // 30 minutes
+const wholeBytes = (number) => size(Math.round(number));
+
+let samples = []; // they outlast a visit to another page
 
 export async function open(main, signal) {
   const heading = h("h1", {}, "Usage");
@@ -23,8 +28,11 @@ export async function open(main, signal) {
         const [requests, written, read] = ["requests", "written_bytes", "read_bytes"].map((name) => (passed > 0 ? Math.max(0, use[name] - before[name]) / passed : null));
         if (!before) wait = FIRST_MS;
         before = use;
+        if (use.keyspace) [use.bytes, use.limits.bytes] = [Number(status.dbSize ?? 0), Number(status.dbSizeQuota ?? 0) || null];
+        samples = samples.filter((one) => one.tenant === use.tenant).slice(1 - MAX_SAMPLES);
+        samples.push({ ...use, at: Date.now() / 1000, requests, written, read });
         fill(heading, use.tenant === null ? "Proxy" : ["Usage of ", h("bdi", {}, use.tenant)]);
-        fill(place, alarms(status), use.tenant === null ? ofProxy(use, requests) : ofTenant(use, requests, written, read));
+        fill(place, alarms(status, use), use.tenant === null ? ofProxy(use, requests) : [ofTenant(use, requests, written, read), history()]);
       }
     } catch (error) {
       if (signal.aborted) return;
@@ -34,18 +42,38 @@ export async function open(main, signal) {
   }
 }
 
-function alarms({ leader = "0", errors = [] }) {
+function history() {
+  const chart = (title, name, format, base) => {
+    const points = samples.map((one) => [one.at, one[name] ?? null]);
+    return points.some(([, value]) => value !== null) && plot(title, [{ name: "", points }], format, base);
+  };
+  return [
+    h("h2", {}, "Since this page was opened"),
+    h(
+      "div",
+      { className: "plots" },
+      chart("Requests per second", "requests", rate),
+      chart("Written per second", "written", wholeBytes, 1024),
+      chart("Read per second", "read", wholeBytes, 1024),
+      chart("Open watches", "watches", count),
+      chart("Keys", "keys", count),
+      chart("Size", "bytes", wholeBytes, 1024),
+    ),
+  ];
+}
+
+function alarms({ leader = "0", errors = [] }, { keyspace }) {
   const full = errors.some((one) => one.includes("NOSPACE"));
   const corrupt = errors.some((one) => one.includes("CORRUPT"));
   return [
     leader === "0" && h("p", { className: "alarm" }, "The cluster has no leader: writes fail until a quorum of members is connected."),
-    full && h("p", { className: "alarm" }, "The cluster's storage quota is exceeded: only reads and deletes succeed until an operator frees space."),
+    full && keyspace && h("p", { className: "alarm" }, "The keyspace is out of space: delete keys, compact and disarm the alarm, or ask an operator for more."),
+    full && !keyspace && h("p", { className: "alarm" }, "The cluster's storage quota is exceeded: only reads and deletes succeed until an operator frees space."),
     corrupt && h("p", { className: "alarm" }, "The members' data is inconsistent: writes fail until an operator resolves the CORRUPT alarm."),
   ];
 }
 
-function ofTenant({ watches, keys, bytes, leases, limits, refused }, requests, written, read) {
-  const wholeBytes = (number) => size(Math.round(number));
+function ofTenant({ keyspace, watches, keys, bytes, leases, limits, refused }, requests, written, read) {
   const line = (name, used, most, refusals, format) =>
     h(
       "tr",
@@ -61,7 +89,7 @@ function ofTenant({ watches, keys, bytes, leases, limits, refused }, requests, w
       line("Open watches", watches, limits.watches, refused.watches, count),
       line("Keys", keys, limits.keys, refused.keys, count),
       // Storage is tracked only for tenants with a key or byte limit.
-      (bytes !== null || limits.bytes !== null) && line("Size of keys and values", bytes, limits.bytes, refused.bytes, size),
+      (bytes !== null || limits.bytes !== null) && line(keyspace ? "Size, with history" : "Size of keys and values", bytes, limits.bytes, refused.bytes, size),
       limits.write_bytes_per_second !== null && line("Written per second", written, limits.write_bytes_per_second, refused.write_bytes_per_second, wholeBytes),
       limits.read_bytes_per_second !== null && line("Read per second", read, limits.read_bytes_per_second, refused.read_bytes_per_second, wholeBytes),
       limits.leases !== null && line("Leases", leases, limits.leases, refused.leases, count),

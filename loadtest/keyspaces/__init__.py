@@ -1,0 +1,1 @@
+"""Fault rounds and benchmarks of tenants with keyspaces."""

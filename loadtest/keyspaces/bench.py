@@ -1,0 +1,163 @@
+"""Measures the cost of keyspaces through a proxy, with mTLS and an operator login."""
+
+import argparse
+import itertools
+import os
+import ssl
+import statistics
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import uvloop
+
+from kvorum.client import api
+from kvorum.pb.operator_pb2 import CreateRequest, Settings
+from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvorum.replication.catalog import CREATE
+from kvorum.wire.tls import client_context
+from loadtest.generators.go_load import integer
+from loadtest.harness.fleet import Fleet, running_fleet, tenant
+from loadtest.harness.launcher import Server
+from loadtest.harness.processes import cpu_s, pss_bytes
+from loadtest.harness.replicas import root_client
+from loadtest.keyspaces.load import fan_out, mixed
+
+ROUNDS = 3
+CALLS = 30_000
+IDLE_S = 8.0
+
+
+def create(fleet: Fleet, at: int, numbers: Iterable[int]) -> list[str]:
+    """Creates keyspaces with hourly auto-compaction, and returns their names."""
+    settings = Settings(quota_bytes=4 << 30, retention_seconds=3600)
+    requests = [CreateRequest(name=f"t{n}", nonce=n + 1, lineage=n + 1, settings=settings) for n in numbers]
+    with root_client(fleet.clusters[at]) as client, ThreadPoolExecutor(8) as pool:
+        return [created.entry.name for created in pool.map(partial(client.call, CREATE), requests)]
+
+
+def context(fleet: Fleet, name: str) -> ssl.SSLContext:
+    tls = fleet.tls(name)
+    return client_context(ca=Path(str(tls.ca)), certificate=Path(str(tls.certificate)), key=Path(str(tls.key)))
+
+
+def meter(fleet: Fleet, proxy: Server, clusters: int = 1) -> list[float]:
+    return [cpu_s(proxy.pid), sum(cpu_s(one.pid) for cluster in fleet.clusters[:clusters] for one in cluster.members)]
+
+
+def compare(unit: str, runs: Mapping[str, Callable[[], list[float]]]) -> None:
+    """Alternates between the runs, and prints their medians and their ratios to the first."""
+    rounds = [[run() for run in runs.values()] for _ in range(ROUNDS)]
+    medians = [[statistics.median(one) for one in zip(*run, strict=True)] for run in zip(*rounds, strict=True)]
+    for name, (proxy, members) in zip(runs, medians, strict=True):
+        ratio = (proxy + members) / sum(medians[0])
+        print(f"  {name}: proxy {proxy:.1f} us, members {members:.1f} us per {unit}; {ratio:.2f}x", flush=True)
+
+
+def run_mixed(fleet: Fleet, proxy: Server, contexts: Sequence[ssl.SSLContext], clusters: int = 1) -> list[float]:
+    return uvloop.run(mixed(proxy.address, contexts, CALLS, partial(meter, fleet, proxy, clusters)))
+
+
+def active(members: int) -> None:
+    """100 connections to one keyspace, or to one each."""
+    with running_fleet(1, members) as fleet:
+        names = create(fleet, 0, range(100))
+        fleet.write_file([tenant(name) for name in names])
+        contexts = [context(fleet, name) for name in names]
+        with fleet.proxy() as proxy:
+            loads = {"1 keyspace": contexts[:1] * 100, "100 keyspaces": contexts}
+            compare("request", {name: partial(run_mixed, fleet, proxy, load) for name, load in loads.items()})
+
+
+def idle(members: int) -> None:
+    """Memory and CPU of the busiest member, with empty keyspaces."""
+    with running_fleet(1, members) as fleet:
+        pids = [member.pid for member in fleet.clusters[0].members]
+        for start, count in itertools.pairwise((0, 0, 1000, 10_000)):
+            create(fleet, 0, range(start, count))
+            time.sleep(2)
+            before = {pid: cpu_s(pid) for pid in pids}
+            time.sleep(IDLE_S)
+            cpu = max(cpu_s(pid) - before[pid] for pid in pids) / IDLE_S
+            print(f"  {count}: {max(map(pss_bytes, pids)) >> 20} MiB, {cpu:.1%} of a core", flush=True)
+
+
+def watches(members: int) -> None:
+    """1,000 watches on 100 connections. Neither tenant has users."""
+    with running_fleet(1, members) as fleet:
+        (name,) = create(fleet, 0, range(1))
+        with root_client(fleet.clusters[0]) as client:
+            client.disable_auth()
+        fleet.write_file([tenant(name), {"name": "prefix", "namespace": "prefix/", "common_names": ["prefix"]}])
+        with fleet.proxy() as proxy:
+
+            def run(name: str) -> list[float]:
+                return uvloop.run(
+                    fan_out(proxy.address, [context(fleet, name)] * 100, 150, partial(meter, fleet, proxy))
+                )
+
+            compare("event", {"prefix": partial(run, "prefix"), "keyspace": partial(run, name)})
+
+
+def clusters(_members: int) -> None:
+    """32 connections per cluster. Clusters have one member each, to fit on one machine."""
+    with running_fleet(8) as fleet:
+        names = [name for at in range(8) for name in create(fleet, at, [at])]
+        fleet.write_file([tenant(name) for name in names])
+        contexts = [context(fleet, name) for name in names]
+        with fleet.proxy() as proxy:
+            compare("request", {str(n): partial(run_mixed, fleet, proxy, contexts[:n] * 32, n) for n in (1, 2, 4, 8)})
+
+
+def move(megabytes: int, members: int) -> None:
+    """The slowest put of one client while a keyspace of incompressible 10 kB values moves."""
+    with running_fleet(2, members) as fleet:
+        (name,) = create(fleet, 0, range(1))
+        fleet.write_file([tenant(name)])
+        with fleet.proxy() as proxy, fleet.client(proxy, name) as client, ThreadPoolExecutor(1) as pool:
+            for batch in range(megabytes):
+                puts = [PutRequest(key=b"%d/%d" % (batch, n), value=os.urandom(10_000)) for n in range(100)]
+                client.call(api.TXN, TxnRequest(success=[RequestOp(request_put=put) for put in puts]))
+            stop = threading.Event()
+
+            def write() -> float:
+                slowest_s = 0.0
+                while not stop.wait(0.005):
+                    began = time.monotonic()
+                    client.put("k", "v")
+                    slowest_s = max(slowest_s, time.monotonic() - began)
+                return slowest_s
+
+            began, writing = time.monotonic(), pool.submit(write)
+            try:
+                print(" ", fleet.run(0, "move", name, to=1), end="")
+            finally:
+                stop.set()
+            print(f"  {time.monotonic() - began:.1f} s; slowest put {writing.result() * 1000:.0f} ms", flush=True)
+
+
+CASES: dict[str, Callable[[int], None]] = {
+    "active": active,
+    "idle": idle,
+    "fan-out": watches,
+    "clusters": clusters,
+    "move-10MB": partial(move, 10),
+    "move-1GB": partial(move, 1000),
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--case", action="append", choices=CASES, help="may be repeated (default: all)")
+    parser.add_argument("--members", type=integer(1, 5), default=3, help="per cluster (default 3)")
+    args = parser.parse_args()
+    for name in args.case or CASES:
+        print(name, flush=True)
+        CASES[name](args.members)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""Moves a tenant's Go clients between two three-member clusters while movers and members are killed. Needs Go.
+
+The clients use two proxies, one of which sleeps through some moves. A neighbour uses the same keys and user name. The
+exit status is 1 if either history is not linearizable, an event is lost or repeated, or a lock is held twice.
+"""
+
+import argparse
+import contextlib
+import random
+import secrets
+import subprocess
+import sys
+import time
+
+from loadtest.cutover.clients import running_clients
+from loadtest.cutover.scenario import MAX_REPORTED, check_clients
+from loadtest.generators.go_load import LoadFailed, build, integer
+from loadtest.harness.fleet import Fleet, running_fleet, tenant
+from loadtest.harness.launcher import Server, server_environment
+from loadtest.harness.secure_cluster import PASSWORD
+
+NAMES = ("moving", "neighbour")
+FAULTS = ("none", "stale proxy", "mover", "source member", "target member")
+TIMEOUT_S = 120
+
+
+def move(fleet: Fleet, source: int, proxy: Server, fault: str, after_s: float, rng: random.Random) -> None:
+    """One move with a fault after this delay. An interrupted move is rerun."""
+    arguments, target = ("move", NAMES[0], "--freeze-timeout=10s"), 1 - source
+    command = fleet.command(source, *arguments, to=target)
+    with subprocess.Popen(command, env=server_environment(), stderr=subprocess.DEVNULL) as mover:
+        try:
+            time.sleep(after_s)
+            if fault == "stale proxy":
+                proxy.suspend()
+            elif fault == "mover":
+                mover.kill()
+            elif fault != "none":
+                member = rng.choice(fleet.clusters[source if fault == "source member" else target].members)
+                member.kill()
+                member.start()
+            mover.wait(TIMEOUT_S)
+        finally:
+            mover.kill()
+            proxy.resume()
+    if mover.returncode:
+        print("  rerun:", fleet.run(source, *arguments, to=target), end="", flush=True)
+
+
+def run(seed: int, rounds: int) -> list[str]:
+    """The violations. Raises LoadFailed or RuntimeError."""
+    rng = random.Random(seed)
+    with contextlib.ExitStack() as stack:
+        fleet = stack.enter_context(running_fleet(2, 3))
+        fleet.write_file([tenant(name) for name in NAMES])
+        proxies = [stack.enter_context(fleet.proxy()) for _ in range(2)]
+        loads = []
+        for name in NAMES:
+            fleet.run(0, "create", name)
+            with fleet.client(proxies[0], name) as client:
+                client.add_user("root", PASSWORD)
+                client.grant_role("root", "root")
+                client.enable_auth()
+            addresses = [proxy.address for proxy in proxies]
+            clients = running_clients(addresses, seed, tls=fleet.tls(name), user="root", password=PASSWORD)
+            loads.append(stack.enter_context(clients))
+        took_s = 0.0
+        for number in range(rounds):
+            fault = FAULTS[number % len(FAULTS)]
+            with fleet.client(proxies[0], NAMES[0], user="root", password=PASSWORD) as client:
+                client.compact(loads[0].advance(50))
+            print(f"move {number + 1}, fault: {fault}", flush=True)
+            began = time.monotonic()
+            move(fleet, number % 2, proxies[1], fault, rng.uniform(0.4, 1) * took_s, rng)
+            if fault == "none":
+                took_s = time.monotonic() - began
+        for load in loads:
+            load.advance(50)
+        return [fault for load in loads for fault in check_clients(load, 0)]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seed", type=integer(0, 2**63 - 1), default=secrets.randbits(32), help="default: random")
+    parser.add_argument("--rounds", type=integer(1), default=20, help="moves (default 20)")
+    args = parser.parse_args()
+    build("journal")
+    print(f"--seed {args.seed}", flush=True)
+    if faults := run(args.seed, args.rounds):
+        sys.exit("\n".join([f"{len(faults)} violations:", *faults[:MAX_REPORTED]]))
+    print("passed")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except LoadFailed as failure:
+        sys.exit(str(failure))

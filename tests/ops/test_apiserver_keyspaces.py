@@ -1,0 +1,63 @@
+"""Two kube-apiservers are tenants of one proxy, with mTLS and an operator login."""
+
+import contextlib
+import itertools
+import json
+from concurrent.futures import ThreadPoolExecutor
+from urllib.error import HTTPError
+
+import pytest
+
+from loadtest.harness.fleet import running_fleet, tenant
+from loadtest.harness.launcher import wait_until
+from tests.ops.control_plane import MISSING, running_control_plane
+from tests.ops.test_apiserver_migration import MAPS, TIMEOUT_S, Writer, versions
+
+pytestmark = pytest.mark.skipif(bool(MISSING), reason=f"not on PATH: {', '.join(MISSING)}")
+
+
+def test_one_compacts_and_moves_while_the_other_fills_its_quota(tmp_path):
+    with contextlib.ExitStack() as stack:
+        enter = stack.enter_context
+        fleet = enter(running_fleet(2, 3))
+        fleet.write_file([tenant("moving"), tenant("full")])
+        proxy = enter(fleet.proxy())
+
+        def start(name, quota, compaction):
+            fleet.run(0, "create", name, f"--quota={quota}")
+            tls = fleet.tls(name)
+            store = {"etcd-cafile": tls.ca, "etcd-certfile": tls.certificate, "etcd-keyfile": tls.key}
+            store |= {"etcd-servers": f"https://{proxy.address}", "etcd-compaction-interval": compaction}
+            (tmp_path / name).mkdir()
+            return enter(running_control_plane(tmp_path / name, store, "kube-apiserver"))
+
+        def compacted(name):
+            with fleet.client(proxy, name) as client:
+                return client.hash_keys(proxy.address)[1]
+
+        moving, full = start("moving", "1GiB", "5s"), start("full", "8MiB", "1h")
+        watch = enter(moving.request(f"{MAPS}?watch=true&resourceVersion=0"))
+        writer = Writer(moving)
+        with ThreadPoolExecutor(1) as pool:
+            writing = pool.submit(writer.run)
+            try:
+                wait_until(lambda: compacted("moving") > 0, "a compaction", TIMEOUT_S)
+                assert compacted("full") <= 0
+                with pytest.raises(HTTPError) as refusal:
+                    for number in range(40):
+                        full.request(MAPS, {"metadata": {"name": f"c{number}"}, "data": {"a": "x" * 500_000}}).close()
+                with refusal.value as response:
+                    assert b"database space exceeded" in response.read()
+                writer.wait_for(50)
+                fleet.run(0, "move", "moving", to=1)
+                writer.wait_for(50)
+            finally:
+                writer.stop.set()
+                writing.result()
+        for name, version in writer.versions.items():
+            metadata = json.loads(watch.readline())["object"]["metadata"]
+            assert (metadata["name"], metadata["resourceVersion"]) == (name, version)
+        assert versions(moving, MAPS) == writer.versions
+        assert writer.errors == 0
+        pause_s = max(after - before for before, after in itertools.pairwise(writer.times))
+        print(f"{len(writer.versions)} writes, longest pause {pause_s:.2f} s")

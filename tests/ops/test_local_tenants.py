@@ -1,0 +1,26 @@
+"""The commands that `make tenants` prints work."""
+
+import itertools
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from kvorum.embed.ports import Port
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_the_printed_commands():
+    with Port() as port:
+        command = [sys.executable, "-m", "ops.local_tenants", f"--port={port.number}"]
+        with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as demo:
+            try:
+                guide = list(itertools.takewhile(lambda line: "Ctrl-C" not in line, demo.stdout))
+                commands = [[*shlex.split(line), "--dial-timeout=30s"] for line in guide if line.startswith("    ")]
+                outputs = [subprocess.check_output(one, cwd=ROOT, text=True, timeout=60) for one in commands]
+            finally:
+                demo.terminate()
+                demo.wait(60)
+    assert '"Count" : 0' in outputs[1] and "alpha" in outputs[3] and outputs[4] == "greeting\nhello\n"
+    assert demo.returncode == 0

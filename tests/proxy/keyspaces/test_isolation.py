@@ -1,0 +1,218 @@
+"""Walks the RPC table: a tenant sees and changes neither its neighbour nor the cluster."""
+
+import contextlib
+import json
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToJson
+
+from kvorum import Client, errors, keyspaces, methods
+from kvorum.errors import Code
+from kvorum.json.routes import METHODS
+from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
+from tests.calls import Api, status_of
+from tests.servers import start_kvorum, start_proxy
+
+FILE = """
+operator: {user: root, password: p}
+tenants:
+  - {name: own, keyspace: own, authorities: [127.0.0.1]}
+  - {name: other, keyspace: other, authorities: [other.test]}
+"""
+ALL = (*methods.UNARY, *methods.STREAMING)
+HEALTH = {methods.HEALTH_CHECK, methods.HEALTH_WATCH}
+OF_CLUSTER = {
+    methods.BY_NAME[name]
+    for name in (
+        "MemberAdd",
+        "MemberRemove",
+        "MemberUpdate",
+        "MemberPromote",
+        "MoveLeader",
+        "Defragment",
+        "Downgrade",
+        "Hash",
+    )
+}
+OPERATOR = [path for name, path in vars(methods).items() if name.startswith("OPERATOR_")]
+FIELDS = {
+    "key": b"k",
+    "value": b"v",
+    "range_end": b"\0",
+    "ID": 7,
+    "TTL": 900,
+    "lease": 7,
+    "keys": True,
+    "prev_kv": True,
+}
+FIELDS |= {"user": "k", "role": "k", "password": "new"}
+SPECIAL = {
+    methods.WATCH: rpc.WatchRequest(create_request={"key": b"\0", "range_end": b"\0", "start_revision": 1}),
+    methods.TXN: rpc.TxnRequest(success=[{"request_put": {"key": b"k", "prev_kv": True}}]),
+    methods.COMPACT: rpc.CompactionRequest(revision=3),
+    methods.ALARM: rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="CORRUPT"),
+}
+
+
+def request_of(path):
+    """It names the key, lease, user and role that every keyspace has."""
+    if path in SPECIAL:
+        return SPECIAL[path]
+    kind = METHODS[path].request
+    fields = kind.DESCRIPTOR.fields_by_name
+    values = FIELDS | {"name": "k" if ".Auth/" in path else b"k", "leader": {"name": b"k", "key": b"k/7", "lease": 7}}
+    return kind(**{name: value for name, value in values.items() if name in fields})
+
+
+def fill(api, mark):
+    api(rpc.LeaseGrantRequest(ID=7, TTL=900))
+    for key in ("k", "k/7", mark):
+        api(rpc.PutRequest(key=key.encode(), value=mark.encode(), lease=7))
+    for name in ("root", "k", mark):
+        api(rpc.AuthUserAddRequest(name=name, password="p"))
+        api(rpc.AuthRoleAddRequest(name=name))
+        api(rpc.AuthUserGrantRoleRequest(user=name, role=name))
+    api(rpc.AuthEnableRequest())
+    log_in(api)
+
+
+def log_in(api):
+    api.metadata = ()
+    reply = api.outcome(rpc.AuthenticateRequest(name="root", password="p"))
+    api.metadata = (("token", reply.token),) if hasattr(reply, "token") else ()
+    return api.metadata
+
+
+def state(api):
+    requests = (
+        rpc.HashKVRequest,
+        rpc.AuthStatusRequest,
+        rpc.LeaseLeasesRequest,
+        rpc.AlarmRequest,
+        rpc.MemberListRequest,
+    )
+    return [api(kind()) for kind in requests]
+
+
+def call(address, path, body, metadata):
+    """The status, and all bytes received."""
+    received = b""
+    timeout_s = 0.3 if path.endswith(("Watch", "Observe")) else 20
+    with grpc.insecure_channel(address) as channel:
+        try:
+            for message in channel.unary_stream(path)(body, metadata=metadata, timeout=timeout_s):
+                received += message
+        except grpc.RpcError as error:
+            return status_of(error), received
+    return errors.Status(Code.OK, ""), received
+
+
+def http(address, path, body=None, token=""):
+    try:
+        response = urlopen(Request(f"http://{address}{path}", body, {"Authorization": token}), timeout=20)
+    except HTTPError as error:
+        response = error
+    with response:
+        received = response.readline() if path.endswith(("watch", "observe")) else response.read()
+    return response.status, received
+
+
+@contextlib.contextmanager
+def world(tmp_path, tokens, workers=1):
+    (tmp_path / "secret").write_text("s" * 64)
+    (tmp_path / "file").write_text(FILE)
+    flags = {"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"} if tokens == "jwt" else {}
+    with start_kvorum(flags) as member, Api(member.address) as cluster:
+        for nonce, name in enumerate(("own", "other"), 1):
+            cluster(CreateRequest(name=name, nonce=nonce, lineage=nonce))
+        fill(cluster, "SECRET")
+        with (
+            start_proxy(
+                [member.address], {"namespaces-file": str(tmp_path / "file"), "workers": str(workers)}
+            ) as proxy,
+            Api(proxy.address) as own,
+            Api(proxy.address, authority="other.test") as other,
+        ):
+            yield cluster, own, other
+
+
+@pytest.mark.parametrize(("way", "tokens"), [("proxy", "jwt"), ("member", "simple"), ("json", "simple")])
+def test_no_method_leaves_the_keyspace(tmp_path, way, tokens):
+    assert set(ALL) - keyspaces.METHODS == OF_CLUSTER | HEALTH
+    with world(tmp_path, tokens) as (cluster, own, other):
+        fill(other, "SECRET")
+        fill(own, "PUBLIC")
+        before = state(cluster), state(other)
+        prefixes = {
+            one.entry.name: keyspaces.path_prefix(one.entry.id, one.entry.epoch)
+            for one in cluster(ListRequest()).keyspaces
+        }
+        operator = ((keyspaces.OPERATOR_TOKEN, cluster.metadata[0][1]),)
+
+        # All three have the same users and auth revision, but accept only their own tokens.
+        for api in (cluster, own, other):
+            for issuer in (cluster, own, other):
+                with Api(
+                    api.address, metadata=issuer.metadata, authority="other.test" if api is other else None
+                ) as asking:
+                    assert (asking.status(rpc.RangeRequest(key=b"k")).code == Code.OK) == (issuer is api)
+        forged = (*own.metadata, (keyspaces.OPERATOR_TOKEN, own.metadata[0][1]))
+        for path in (*ALL, *OPERATOR):
+            assert call(own.address, prefixes["other"] + path, b"", operator)[0].code in (
+                Code.UNIMPLEMENTED,
+                Code.DEADLINE_EXCEEDED,
+            )
+            status, received = call(cluster.address, prefixes["other"] + path, b"", forged)
+            assert status.code and not received, path
+        for path in OPERATOR:
+            assert call(own.address, path, b"", cluster.metadata)[0].code in (
+                Code.UNIMPLEMENTED,
+                Code.DEADLINE_EXCEEDED,
+            )
+
+        seen = b""
+        deletes = (methods.DELETE_RANGE, methods.LEASE_REVOKE, methods.AUTH_DISABLE, methods.COMPACT)
+        for path in sorted(set(ALL) - HEALTH, key=lambda path: (path in deletes, path not in methods.IDEMPOTENT, path)):
+            request, token = request_of(path), log_in(own)
+            if way == "json":
+                for route in [route for route, served in methods.JSON_PATHS.items() if served == path]:
+                    code, received = http(
+                        own.address, route, MessageToJson(request).encode(), dict(token).get("token", "")
+                    )
+                    assert (code == 403) == (path in OF_CLUSTER or path == methods.ALARM), (route, received)
+                    seen += received.replace(b"U0VDUkVU", b"SECRET")
+                continue
+            target = (own.address, path) if way == "proxy" else (cluster.address, prefixes["own"] + path)
+            status, received = call(*target, request.SerializeToString(), token + operator)
+            assert (status.code == Code.PERMISSION_DENIED) == (path in OF_CLUSTER or path == methods.ALARM), (
+                path,
+                status,
+            )
+            seen += received
+        own.status(rpc.AlarmRequest(action="ACTIVATE", memberID=0, alarm="NOSPACE"))
+        assert b"PUBLIC" in seen and b"SECRET" not in seen
+        assert (state(cluster), state(other)) == before
+        other(rpc.PutRequest(key=b"k"))
+        for page in ("/metrics", "/proxy/metrics"):
+            assert http(own.address, page)[0] == 403
+        assert http(own.address, "/health")[0] == 200
+        assert json.loads(http(own.address, "/console/api/use")[1])["tenant"] == "own"
+
+
+def test_each_keyspace_has_a_cache_that_all_workers_invalidate(tmp_path):
+    read = rpc.RangeRequest(key=b"k", serializable=True)
+    with world(tmp_path, "simple", workers=2) as (cluster, own, other), contextlib.ExitStack() as stack:
+        readers = [stack.enter_context(Api(own.address)) for _ in range(12)]
+        for number in range(4):
+            own(rpc.PutRequest(key=b"k", value=b"%d" % number))
+            for _ in range(5):  # its revisions are ahead
+                other(rpc.PutRequest(key=b"k", value=b"other"))
+            assert other(read).kvs[0].value == b"other"
+            assert {reader(read).kvs[0].value for reader in readers} == {b"%d" % number}
+        with Client(cluster.address, keyspace="own", user="root", password="p") as direct:
+            direct.put("k", "unseen")
+        assert readers[0](read).kvs[0].value == b"3"
