@@ -5,10 +5,18 @@ from urllib.request import urlopen
 
 import pytest
 
+from kvorum import EtcdError
+from kvorum.client.api import PUT, Method
+from kvorum.errors import Code
+from kvorum.keyspaces import path_prefix
+from kvorum.node.start.remote_http import ask_hash
 from kvorum.pb.operator_pb2 import ChangeRequest
+from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.cluster import Cluster, RefusedError, ask
 from loadtest.harness.launcher import Kind
 from tests.calls import Api
+from tests.keyspaces import create_keyspace
+from tests.node.flags.parsed import config
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
 
 
@@ -49,3 +57,29 @@ def test_users_are_rejected_until_every_member_supports_them(tmp_path):
         assert not any(member.logged("process failed") for member in cluster.members)
         with urlopen(f"http://{current.peer_address}/members", timeout=30) as response:
             assert response.headers["X-Kvorum-Requires"] == "auth"
+
+
+def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
+    previous = export(PREVIOUS, tmp_path)
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        current, _, older = cluster.members
+        install(older, previous)
+        cluster.start()
+        with pytest.raises(EtcdError, match='capability "keyspaces"') as raised:
+            create_keyspace(current, "alpha")
+        assert [member for member in cluster.members if f"({member.name}," in str(raised.value)] == [older]
+        with older.client() as db:
+            with pytest.raises(EtcdError) as raised:
+                db.call(Method(path_prefix(1, 1) + PUT.path, PUT.request, PUT.reply), PutRequest(key=b"k"))
+            assert raised.value.code == Code.UNIMPLEMENTED
+            header = db.call(PUT, PutRequest(key=b"other")).header
+            assert header.revision == 2
+        url = f"http://{older.peer_address}"
+        assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, 1) == "404 page not found"
+
+        install(older, None)
+        older.restart()
+        create_keyspace(older, "alpha")
+        for revision, member in enumerate(cluster.members, 2):
+            with member.client(keyspace="alpha") as db:
+                assert db.put("k", "v").revision == revision

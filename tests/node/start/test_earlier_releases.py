@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from kvorum import AuthError
+from kvorum.client.api import TIME_TO_LIVE
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest
+from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest, ListRequest
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -21,6 +23,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
+from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv
 
 FORMAT_1 = Path(__file__).with_name("format_1.tar.xz")
@@ -66,6 +69,51 @@ def test_format_4(tmp_path: Path) -> None:
         found = api(DescribeRequest())
         assert found.entry == CatalogEntry(id=2505740541258669264, lineage=7, state="REPLICA", epoch=3, version=2)
         assert (found.keys, found.leased_keys, found.users.revision) == (11, 1, 2)
+
+
+def test_format_5(tmp_path: Path) -> None:
+    """The format 3 data and named keyspaces, by 0.6.0. The keyspace "logged" is only in the WAL."""
+    unpack(FORMAT_1.with_name("format_5.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member, Api(member.address) as api:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        entries = [one.entry for one in api(ListRequest()).keyspaces]
+        assert [(one.name, one.state, one.settings.quota_bytes) for one in entries] == [
+            ("stored", CatalogEntry.ACTIVE, 1 << 20),
+            ("importing", CatalogEntry.IMPORTING, 0),
+            ("logged", CatalogEntry.ACTIVE, 1 << 20),
+        ]
+        for name, expected in (("stored", 2554292397), ("logged", 3215082846)):
+            with member.client(keyspace=name) as db, pytest.raises(AuthError):
+                db.get("k3")
+            with member.client(keyspace=name, keyspace_user="root", keyspace_password=name) as db:
+                found = db.hash_keys()
+                assert (found.hash, found.hash_revision, found.compact_revision) == (expected, 15, 6)
+                assert (db.get("k1"), db.get("k3").value) == (None, f"{name}11".encode() * 900)
+                assert db.get("k1", revision=7).value == f"{name}5".encode() * 300
+                lease = db.call(TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=0x1234, keys=True))
+                assert (lease.grantedTTL, list(lease.keys)) == (3600, [b"leased"])
+                assert db.put("new", "1").revision == 16
+        assert create_keyspace(member, "new").id == entries[-1].id + 1
+
+
+@pytest.mark.parametrize("number", [1, 2, 3, 4])
+def test_older_data_becomes_the_default_keyspace(tmp_path: Path, number: int) -> None:
+    unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member:
+        before = hash_kv(member.address)
+        with Api(member.address) as api:  # the format 1 data has this alarm
+            api(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=7, alarm=AlarmType.NOSPACE))
+        create_keyspace(member, "alpha")
+        with member.client(keyspace="alpha") as db:
+            assert db.get("k9") is None
+            assert db.put("k9", bytes(5000)).revision == 2
+        member.restart()
+        assert hash_kv(member.address) == before
+        with member.client(keyspace="alpha") as db:
+            assert db.get("k9").value == bytes(5000)
+        member.stop()
+        with closing(Database(str(member.data_dir / "member" / "db"))) as database:
+            assert database.format == 5
 
 
 def test_format_1(tmp_path: Path) -> None:

@@ -1,0 +1,10 @@
+"""Creates named keyspaces on real members."""
+
+from kvorum.pb.operator_pb2 import CatalogEntry, CreateRequest
+from kvorum.replication.catalog import CREATE
+from loadtest.harness.launcher import Server
+
+
+def create_keyspace(member: Server, name: str, **fields: object) -> CatalogEntry:
+    with member.client() as db:
+        return db.call(CREATE, CreateRequest(name=name, nonce=1, lineage=1, **fields), timeout=30).entry
