@@ -19,6 +19,11 @@ METHODS: Final[dict[int, str]] = {
     **{op: path for op in Op if op != Op.AUTHENTICATE and (path := _UNARY.get(op.name.replace("_", "")))},
     Op.TXN_READ: methods.TXN,
     Op.DOWNGRADE_VALIDATE: methods.DOWNGRADE,
+    Op.DESCRIBE: methods.OPERATOR_DESCRIBE,
+    Op.CATALOG_CHANGE: methods.OPERATOR_CHANGE,
+    Op.REPLICATE: methods.OPERATOR_REPLICATE,
+    Op.KEYSPACE_LIST: methods.OPERATOR_LIST,
+    Op.KEYSPACE_CREATE: methods.OPERATOR_CREATE,
 }
 
 
