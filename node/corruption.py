@@ -219,6 +219,9 @@ def compare_compaction(leader: int, own: StoreHash, told: Told) -> Verdict:
 
 # Wire format of GET /members/hashkv (H13).
 
+KEYSPACE_HASH_PATH: Final = "/members/keyspace-hashkv"
+"""The same for the named keyspace `?id=HEX`. An older member rejects this path, whereas it would ignore a parameter."""
+
 
 def pack_hash_request(revision: int) -> bytes:
     """The body of a request for the hash at a revision."""

@@ -17,11 +17,12 @@ from kvorum.errors import Code, Status
 from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
+from kvorum.node.links.hashes import read_reply
 from kvorum.node.links.requests import LINEARIZABLE, OWN, Op
 from kvorum.node.links.state import StateQueries, States
-from kvorum.node.start.peer_hashes import Ask, OtherMember, ask_peer
+from kvorum.node.start.peer_hashes import OtherMember, ask_peer
 from kvorum.pb.internal_pb2 import MembershipState
-from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest, HashKVResponse
+from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVRequest
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
 
@@ -39,6 +40,17 @@ class StoreHashes(Protocol):
         """Fetches all peers' hashes at a revision."""
 
 
+def repeat_on_leader(member: Member, call_later: CallLater, interval_s: float, check: Callable[[], None]) -> None:
+    """Runs a check periodically while this member is the leader."""
+
+    def due() -> None:
+        call_later(interval_s, due)
+        if member.leader == member.member_id:
+            check()
+
+    call_later(interval_s, due)
+
+
 class CorruptionChecker:
     """The leader's periodic and compaction hash checks, one of each at a time. `accuse` raises CORRUPT."""
 
@@ -54,15 +66,7 @@ class CorruptionChecker:
 
     def start(self, call_later: CallLater, now_s: float, compactions_s: float | None) -> None:
         """Compares the data every `now_s` seconds (0: never), compactions every `compactions_s` (None: never)."""
-
-        def repeat(interval_s: float, check: Callable[[], None]) -> None:
-            def due() -> None:
-                call_later(interval_s, due)
-                if self._member.leader == self._member.member_id:
-                    check()
-
-            call_later(interval_s, due)
-
+        repeat = partial(repeat_on_leader, self._member, call_later)
         if now_s > 0:
             interval = format_duration(round(now_s * 1e9))
             self._logger.info("enabled corruption checking", local_member_id=self._name, interval=interval)
@@ -147,14 +151,14 @@ class CorruptionChecker:
 class MemberHashes:
     """The `StoreHashes` of a running member. Each peer is queried in a thread.
 
-    `ask` takes a URL and a revision, and may block.
+    `ask` takes a URL, a revision and a keyspace ID, and may block.
     """
 
     def __init__(
         self,
         member: Member,
         states: StateQueries,
-        ask: Ask,
+        ask: Callable[[str, int, int], PeerHash | str],
         call_soon_threadsafe: Callable[..., object],
         logger: Logger,
     ) -> None:
@@ -184,8 +188,9 @@ class MemberHashes:
 
         self._states.ask({Process.APPLY}, on_states)
 
-    def others(self, revision: int, done: Callable[[Told], None]) -> None:
-        """See StoreHashes."""
+    def others(self, revision: int, done: Callable[[Told], None], keyspace_id: int = 0) -> None:
+        """See StoreHashes. For a named keyspace, the caller logs a summary of the failures."""
+        logger = None if keyspace_id else self._logger
         peers = list(self._peers)
         told: dict[int, PeerHash | str] = {}
         if not peers:
@@ -199,10 +204,13 @@ class MemberHashes:
             if len(told) == len(peers):
                 done(told)
 
+        def ask(url: str, revision: int) -> PeerHash | str:
+            return self._ask(url, revision, keyspace_id)
+
         def work(peer: OtherMember) -> None:
             answer: PeerHash | str | Exception
             try:
-                answer = ask_peer(self._member.member_id, peer, revision, self._ask, self._logger)
+                answer = ask_peer(self._member.member_id, peer, revision, ask, logger)
             except Exception as error:
                 answer = error
             with contextlib.suppress(RuntimeError):  # the loop is closed: shutdown does not wait for peers
@@ -219,8 +227,7 @@ class _HashSink:
         self._done = done
 
     def reply(self, _token: int, message: bytes) -> None:
-        reply = HashKVResponse.FromString(message)
-        self._done(PeerHash(StoreHash(reply.hash, reply.compact_revision, reply.hash_revision), reply.header.revision))
+        self._done(read_reply(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
         self._done(Status(Code(code), text))

@@ -22,7 +22,7 @@ from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
+from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt, repeat_on_leader
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.grpc_latency import GrpcLatency, with_slow_log
@@ -32,6 +32,7 @@ from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, stream_failure_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces import router
+from kvorum.node.front.keyspaces.corruption import KeyspaceChecker
 from kvorum.node.front.keyspaces.operators import Operators
 from kvorum.node.front.keyspaces.scope import Shared
 from kvorum.node.front.keyspaces.scopes import Scopes
@@ -244,13 +245,22 @@ class FrontProcess:
 
         child, config = self._child, self._child.config
 
-        def ask(url: str, revision: int) -> PeerHash | str:
-            return remote_http.ask_hash(url, child.cluster_id, revision, config.peer_tls, config.request_timeout_s)
+        def ask(url: str, revision: int, keyspace_id: int) -> PeerHash | str:
+            return remote_http.ask_hash(
+                url, child.cluster_id, revision, config.peer_tls, config.request_timeout_s, keyspace_id
+            )
 
         hashes = MemberHashes(self.member, self.states, ask, self._loop.call_soon_threadsafe, self._logger)
-        checks = CorruptionChecker(self.member, hashes, raises_corrupt(self.member, self._logger), self._logger)
+        raise_corrupt = raises_corrupt(self.member, self._logger)
+        checks = CorruptionChecker(self.member, hashes, raise_corrupt, self._logger)
         compactions_s = config.compact_hash_check_time_s if COMPACT_HASH_CHECK in config.feature_gates else None
         checks.start(self._loop.call_later, config.corrupt_check_time_s, compactions_s)
+        for interval_s, compactions in ((config.corrupt_check_time_s, False), (compactions_s or 0, True)):
+            if interval_s > 0:
+                named = KeyspaceChecker(
+                    self.member, self.calls.read, hashes.others, raise_corrupt, self._logger, compactions=compactions
+                )
+                repeat_on_leader(self.member, self._loop.call_later, interval_s, named.check)
         return hashes
 
     def _random_id(self) -> int:

@@ -77,6 +77,7 @@ class Op(IntEnum):
     LEADER_BARRIER = 92  # an empty linearizable read that only the leader serves
     KEYSPACE_LIST = 93
     ACCESS = 94  # reply: ACCESS, for a keyspace in any state
+    COMPACTION_HASHES = 95  # reply: a JSON list of [hash, previous compact revision, revision], the newest last
 
 
 class AuthMethod(IntEnum):

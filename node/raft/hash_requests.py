@@ -7,11 +7,13 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.corruption import PeerHash, StoreHash
+from kvorum.keyspaces import ANY_EPOCH
+from kvorum.node.corruption import PeerHash
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
+from kvorum.node.links.hashes import read_reply
 from kvorum.node.links.link_zmq import Links
-from kvorum.node.links.requests import REPLY, Op, pack_read
-from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
+from kvorum.node.links.requests import ADDRESS, REPLY, Op, pack_read
+from kvorum.pb.rpc_pb2 import HashKVRequest
 
 REQUESTS_MAX: Final = 8
 """Limit on concurrent hashes, each of which reads the whole store. Further ones get `too many requests`."""
@@ -28,15 +30,16 @@ class HashRequests:
         self._last = 0
         links.open(Process.APPLY, Kind.REPLIES)
 
-    def ask(self, revision: int, done: Done) -> None:
-        """Calls `done` once with the hash at `revision` (0: current) or an error."""
+    def ask(self, revision: int, done: Done, keyspace_id: int = 0) -> None:
+        """Calls `done` once with the hash at `revision` (0: current) or an error. Keyspace 0 is the default one."""
         if len(self._asks) >= REQUESTS_MAX:
             done(errors.REQUEST_TOO_MANY_REQUESTS)
             return
         self._last += 1
         self._asks[self._last] = done
         question = HashKVRequest(revision=revision).SerializeToString()
-        self._links.send(Process.APPLY, Kind.READS, pack_read(Op.HASH_KV, self._last, question))
+        address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
+        self._links.send(Process.APPLY, Kind.READS, pack_read(Op.HASH_KV, self._last, question, address=address))
 
     def take(self, frames: Sequence[Frame]) -> Sequence[Frame]:
         """Consumes apply's replies and returns the other frames."""
@@ -63,6 +66,4 @@ class HashRequests:
 def _answer(code: int, body: bytes) -> PeerHash | Status:
     if code != Code.OK:
         return Status(Code(code), body.decode())
-    reply = HashKVResponse.FromString(body)
-    found = StoreHash(reply.hash, reply.compact_revision, reply.hash_revision)
-    return PeerHash(found, reply.header.revision)
+    return read_reply(body)

@@ -17,7 +17,7 @@ class OtherMember(NamedTuple):
     urls: tuple[str, ...]
 
 
-def ask_peer(member_id: int, peer: OtherMember, revision: int, ask: Ask, log: Logger) -> PeerHash | str:
+def ask_peer(member_id: int, peer: OtherMember, revision: int, ask: Ask, log: Logger | None) -> PeerHash | str:
     """Tries a peer's URLs in order; returns the first hash or the last error."""
     from http.client import HTTPException  # lazy: it imports the email package, and every front loads this module
 
@@ -30,11 +30,12 @@ def ask_peer(member_id: int, peer: OtherMember, revision: int, ask: Ask, log: Lo
         if isinstance(told, PeerHash):
             return told
         reason = told
-        log.warn(
-            "failed hash kv request",
-            local_member_id=f"{member_id:x}",
-            requested_revision=revision,
-            remote_peer_endpoint=url,
-            error=reason,
-        )
+        if log is not None:
+            log.warn(
+                "failed hash kv request",
+                local_member_id=f"{member_id:x}",
+                requested_revision=revision,
+                remote_peer_endpoint=url,
+                error=reason,
+            )
     return reason

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from kvorum.node.config import PeerTls
-from kvorum.node.corruption import PeerHash, pack_hash_request, read_answer
+from kvorum.node.corruption import KEYSPACE_HASH_PATH, PeerHash, pack_hash_request, read_answer
 from kvorum.node.start.remote_cluster import (
     CLUSTER_ID_HEADER,
     MAKE_HEADER,
@@ -45,12 +45,15 @@ def ask(urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, silenc
     return None
 
 
-def ask_hash(url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: float) -> PeerHash | str:
+def ask_hash(
+    url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: float, keyspace_id: int = 0
+) -> PeerHash | str:
     """Fetches a peer's hash at a revision, or its error. Raises OSError, ValueError and HTTPException."""
     connection = _Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
     with _limited(connection, timeout_s):
         headers = {"Content-Type": "application/json", CLUSTER_ID_HEADER: f"{cluster_id:x}"}
-        response, body = connection.ask("/members/hashkv", pack_hash_request(revision), headers)
+        path = f"{KEYSPACE_HASH_PATH}?id={keyspace_id:x}" if keyspace_id else "/members/hashkv"
+        response, body = connection.ask(path, pack_hash_request(revision), headers)
         return read_answer(response.status, body)
 
 

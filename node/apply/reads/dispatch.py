@@ -18,6 +18,7 @@ from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
+from kvorum.node.apply.machine.catalog import IMPORTING
 from kvorum.node.apply.machine.downgrade import validate_downgrade
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
@@ -69,7 +70,9 @@ CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE,
 """Operations that a named keyspace does not have."""
 
 TXN_READ: Final = int(Op.TXN_READ)
-DESCRIBE: Final = int(Op.DESCRIBE)
+
+UNCOUNTED: Final = frozenset({Op.DESCRIBE, Op.HASH_KV, Op.COMPACTION_HASHES})
+"""Monitoring and corruption checks do not count as a keyspace's reads."""
 
 MAX_FORWARDS: Final = 10_000
 """Limit on queued frames of forwarded requests."""
@@ -348,7 +351,7 @@ class ReadDispatcher(SlicedReads):
             if op in CLUSTER_READS:
                 raise ApiError(errors.NOT_IN_KEYSPACE)
             keyspace = named = self._machine.named.find(user, op)
-            named.reads += op != DESCRIBE
+            named.reads += op not in UNCOUNTED
             user = user[ADDRESS.size :]
         if not keyspace.users.enabled:
             user = b""
@@ -380,6 +383,8 @@ class ReadDispatcher(SlicedReads):
             case Op.STREAM_CREDIT:
                 self._credit_stream(ask)
             case Op.HASH_KV:
+                if front == Process.RAFT and keyspace.replica.entry.state == IMPORTING:
+                    raise ApiError(errors.FUTURE_REV)  # a lagging member may have only part of a revision
                 self._later(ask, partial(store.begin_hash_kv, body), self._metrics.hash_rev_s)
             case Op.HASH:
                 self._later(ask, store.begin_hash, self._metrics.hash_s)

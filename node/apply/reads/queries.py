@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+import orjson
 from google.protobuf.message import Message
 
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
@@ -54,6 +55,7 @@ QUERIES: Final[dict[int, Query]] = {
     Op.ROLE_GET: _with_header(_role),
     Op.ROLE_LIST: _with_header(lambda keyspace, _body: keyspace.users.role_names()),
     Op.PASSWORD: _password,
+    Op.COMPACTION_HASHES: lambda keyspace, _body: orjson.dumps(list(map(tuple, keyspace.store.compaction.hashes))),
     Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access),
     **{op: lambda _keyspace, _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -11,7 +12,7 @@ from kvorum import API_VERSION, __version__
 from kvorum.errors import Status
 from kvorum.net.http_paths import redirect
 from kvorum.node.capabilities import required_by
-from kvorum.node.corruption import Finding, PeerHash, pack_answer, pack_refusal, read_hash_request
+from kvorum.node.corruption import KEYSPACE_HASH_PATH, Finding, PeerHash, pack_answer, pack_refusal, read_hash_request
 from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, MAKE_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.wire.exchange import JSON, Exchange, Request
@@ -20,12 +21,12 @@ _NOT_DECIDED: Final = "not_decided"
 
 HASH_REQUEST_MAX_BYTES: Final = 1024
 
-AskHash = Callable[[int, Callable[[PeerHash | Status], None]], None]
-"""Requests this member's hash at a revision (0: current) and calls back once."""
+AskHash = Callable[[int, Callable[[PeerHash | Status], None], int], None]
+"""Requests this member's hash at a revision (0: current) of a keyspace (0: the default one) and calls back once."""
 
 
 class PeerRoutes:
-    """The handler of /version, /members and, with `ask_hash`, /members/hashkv. Other paths return 404."""
+    """The handler of /version, /members and, with `ask_hash`, the hash endpoints. Other paths return 404."""
 
     def __init__(
         self,
@@ -48,6 +49,7 @@ class PeerRoutes:
         if ask_hash is not None:
             self._ask_hash = ask_hash
             self._pages["/members/hashkv"] = self._hash_page
+            self._pages[KEYSPACE_HASH_PATH] = self._keyspace_hash_page
 
     def handle(self, exchange: Exchange) -> None:
         """Serves one request."""
@@ -70,7 +72,14 @@ class PeerRoutes:
         required = " ".join(sorted(required_by(self._store_format()))).encode()
         request.respond(200, (*headers, (REQUIRES_HEADER.encode(), required)) if required else headers, body)
 
-    def _hash_page(self, request: Request) -> None:
+    def _keyspace_hash_page(self, request: Request) -> None:
+        keyspace_id = request.query.get("id", [""])[0]
+        if re.fullmatch("[1-9a-f][0-9a-f]{0,15}", keyspace_id):
+            self._hash_page(request, int(keyspace_id, 16))
+        else:
+            request.text(400, "id must be a keyspace ID\n")
+
+    def _hash_page(self, request: Request, keyspace_id: int = 0) -> None:
         """Serves this member's hash at the requested revision (H13)."""
         cluster_id = request.header(CLUSTER_ID_HEADER.lower().encode())
         if cluster_id and cluster_id.encode() != self._cluster[0][1]:
@@ -89,7 +98,7 @@ class PeerRoutes:
             except ValueError:
                 request.text(400, "error unmarshalling request\n")
             else:
-                self._ask_hash(revision, on_hash)
+                self._ask_hash(revision, on_hash, keyspace_id)
 
         def on_hash(answer: PeerHash | Status) -> None:
             if isinstance(answer, PeerHash):

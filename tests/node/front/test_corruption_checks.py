@@ -140,7 +140,7 @@ def test_the_others_are_asked_where_they_listen_and_apply_for_this_member_s_hash
     member = Member(ME, 1, Limits(1, 1, 1, 7.0), calls, leader=ME)
     turns: queue.SimpleQueue[tuple[Any, ...]] = queue.SimpleQueue()
 
-    def ask(url: str, revision: int) -> PeerHash | str:
+    def ask(url: str, revision: int, _keyspace_id: int) -> PeerHash | str:
         if url == "http://b:1":
             raise ConnectionRefusedError("refused")
         return PeerHash(DATA._replace(revision=revision), 12)

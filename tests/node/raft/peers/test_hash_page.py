@@ -18,14 +18,14 @@ Done = Callable[[PeerHash | Status], None]
 Ask = Callable[[bytes, bytes], Awaitable[tuple[int, bytes]]]
 
 
-def ask_hash(revision: int, done: Done) -> None:
+def ask_hash(revision: int, done: Done, keyspace_id: int) -> None:
     """At revision 12, compacted at 3."""
     if 0 < revision < 3:
         done(errors.COMPACTED)
     elif revision > 12:
         done(errors.FUTURE_REV)
     else:
-        done(PeerHash(StoreHash(7, 3, revision or 12), 12))
+        done(PeerHash(StoreHash(keyspace_id or 7, 3, revision or 12), 12))
 
 
 def served(test: Callable[[Ask, str], Awaitable[None]]) -> None:
@@ -52,6 +52,16 @@ def served(test: Callable[[Ask, str], Awaitable[None]]) -> None:
 
 
 GET = b"GET /members/hashkv HTTP/1.1"
+
+
+def test_a_keyspace_request_never_gets_the_default_hash() -> None:
+    async def test(ask: Ask, _url: str) -> None:
+        head = b"GET /members/keyspace-hashkv%b HTTP/1.1"
+        assert b'"hash":255' in (await ask(head % b"?id=ff", b"{}"))[1]
+        for query in (b"", b"?id=", b"?id=0", b"?id=-1", b"?id=x", b"?id=" + b"1" * 17):
+            assert (await ask(head % query, b"{}"))[0] == 400
+
+    served(test)
 
 
 def test_the_hash_at_a_revision() -> None:

@@ -1,0 +1,149 @@
+"""The leader's corruption checks of named keyspaces. A mismatch raises CORRUPT for the whole cluster.
+
+Keyspaces are checked one at a time. A pass stops after `PASS_S`, and the next one resumes there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import orjson
+
+from kvorum import errors
+from kvorum.errors import ApiError, Status
+from kvorum.keyspaces import ANY_EPOCH
+from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
+from kvorum.node.front.auth.tokens import CallbackSink
+from kvorum.node.front.member import Member
+from kvorum.node.links.hashes import read_reply
+from kvorum.node.links.requests import ADDRESS, LINEARIZABLE, OWN, Op
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
+from kvorum.telemetry.log import Level, Logger
+
+PASS_S: Final = 10.0
+
+T = TypeVar("T")
+Steps = Generator[Callable[[Callable[[Any], None]], None], Any, T]
+"""Yields queries that take a callback, and is resumed with their results."""
+
+Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
+"""`PendingCalls.read`."""
+
+PeerHashes = Callable[[int, Callable[[Told], None], int], None]
+"""`MemberHashes.others`."""
+
+
+class KeyspaceChecker:
+    """Compares current hashes (MA35) or, with `compactions`, those of the latest compactions (MA36)."""
+
+    def __init__(
+        self,
+        member: Member,
+        read: Read,
+        peer_hashes: PeerHashes,
+        raise_corrupt: Callable[[int], None],
+        logger: Logger,
+        *,
+        compactions: bool,
+    ) -> None:
+        self._member = member
+        self._read = read
+        self._peer_hashes = peer_hashes
+        self._raise_corrupt = raise_corrupt
+        self._logger = logger
+        self._compactions = compactions
+        self._pass: Steps[None] | None = None
+        self._after_id = 0
+        self._agreed: dict[int, int] = {}  # by keyspace ID: the newest compaction on which all members agree
+        self._listed: set[int] = set()
+        self._compared = self._incomplete = 0
+
+    def check(self) -> None:
+        """Starts a pass, unless one is in progress."""
+        if self._pass is None:
+            self._compared = self._incomplete = 0
+            self._pass = self._check_catalog()
+            self._resume(None)
+
+    def _resume(self, result: object) -> None:
+        assert self._pass is not None
+        try:
+            query = self._pass.send(result)
+        except ApiError as error:
+            self._pass = None
+            self._logger.warn("failed to check hash KV", error=error.status.message)
+        except StopIteration:
+            self._pass = None
+            if self._compared:
+                self._logger.log(
+                    Level.WARN if self._incomplete else Level.INFO,
+                    "finished keyspace corruption check",
+                    check="compaction" if self._compactions else "periodic",
+                    keyspaces=self._compared,
+                    keyspaces_with_skipped_peers=self._incomplete,
+                )
+        else:
+            query(self._resume)
+
+    def _check_catalog(self) -> Steps[None]:
+        member = self._member
+        deadline = member.calls.now() + PASS_S
+        page = Catalog(more=True)
+        while page.more:
+            request = ListRequest(after_id=self._after_id).SerializeToString()
+            page = Catalog.FromString((yield from self._query(0, Op.KEYSPACE_LIST, request)))
+            for entry in (one.entry for one in page.keyspaces):
+                if member.calls.now() >= deadline or member.leader != member.member_id:
+                    return
+                self._after_id = entry.id
+                self._listed.add(entry.id)
+                if entry.state == CatalogEntry.IMPORTING:
+                    continue
+                try:
+                    yield from self._check_compaction(entry) if self._compactions else self._check_current(entry)
+                except ApiError as error:
+                    if error.status != errors.NO_KEYSPACE:  # deleted since it was listed
+                        raise
+        self._agreed = {one: revision for one, revision in self._agreed.items() if one in self._listed}
+        self._listed.clear()
+        self._after_id = 0
+
+    def _check_current(self, entry: CatalogEntry) -> Steps[None]:
+        before = read_reply((yield from self._query(entry.id, Op.HASH_KV)))
+        peers = yield partial(self._query_peers, entry.id, before.found.revision)
+        after = read_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
+        self._report(entry, before.found, peers, compare_now(self._member.member_id, before, peers, after))
+
+    def _check_compaction(self, entry: CatalogEntry) -> Steps[None]:
+        hashes = orjson.loads((yield from self._query(entry.id, Op.COMPACTION_HASHES)))
+        if hashes and (own := StoreHash(*hashes[-1])).revision > self._agreed.get(entry.id, 0):
+            peers = yield partial(self._query_peers, entry.id, own.revision)
+            verdict = compare_compaction(self._member.member_id, own, peers)
+            if verdict.agreed:
+                self._agreed[entry.id] = own.revision
+            self._report(entry, own, peers, verdict)
+
+    def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
+        """Reads from this member. Raises ApiError."""
+        address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
+        reply: bytes | Status = yield lambda done: self._read(CallbackSink(done), 0, op, body, flags, OWN, address)
+        if isinstance(reply, Status):
+            raise ApiError(reply)
+        return reply
+
+    def _query_peers(self, keyspace_id: int, revision: int, done: Callable[[Told], None]) -> None:
+        self._peer_hashes(revision, done, keyspace_id)
+
+    def _report(self, entry: CatalogEntry, own: StoreHash, peers: Told, verdict: Verdict) -> None:
+        """Logs details only for a mismatch, because there may be thousands of keyspaces."""
+        self._compared += 1
+        self._incomplete += not all(
+            isinstance(one, PeerHash) and one.found.compact_revision == own.compact_revision for one in peers.values()
+        )
+        if verdict.accused:
+            for level, msg, fields in verdict.lines:
+                self._logger.log(level, msg, keyspace=entry.name, **fields)
+        for member_id in verdict.accused:
+            self._raise_corrupt(member_id)
