@@ -13,7 +13,8 @@ from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import running_replica
 from tests.calls import Api
 from tests.console.chromium import PATIENCE_MS, needs_chromium
-from tests.servers import start_proxy
+from tests.keyspaces import create_keyspace
+from tests.servers import start_kvorum, start_proxy
 
 pytestmark = needs_chromium
 
@@ -93,6 +94,27 @@ def test_a_replica_shows_its_lag_and_explains_the_other_pages(page, cluster):
             page.goto("about:blank")
             page.goto(f"{url}/console/#/{name}")
             page.get_by_text("This page works only on the active cluster.").wait_for()
+        page.goto("about:blank")
+
+
+def test_keyspaces_are_listed_sorted_and_filtered(page):
+    with start_kvorum() as member:
+        page.goto(f"http://{member.address}/console/#/catalog")
+        page.get_by_text("This cluster has only the default keyspace.").wait_for()
+        create_keyspace(member, "full", settings={"quota_bytes": 50_000})
+        create_keyspace(member, "alpha")
+        create_keyspace(member, "copy", importing=True)
+        with member.client(keyspace="full") as db:
+            db.put("k", bytes(60_000))
+        page.get_by_role("row").filter(has_text="NOSPACE").wait_for()
+        names = page.get_by_role("rowheader")
+        assert names.all_inner_texts() == ["alpha", "copy", "full"]
+        page.get_by_label("Order").select_option("size")
+        assert names.first.inner_text() == "full"
+        page.get_by_label("Filter").fill("importing")
+        assert names.all_inner_texts() == ["copy"]
+        page.set_viewport_size({"width": 375, "height": 700})
+        assert page.evaluate("document.documentElement.scrollWidth") <= 375
         page.goto("about:blank")
 
 

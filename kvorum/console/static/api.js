@@ -5,7 +5,7 @@ import { after, fromBase64, toBase64 } from "/console/bytes.js";
 const TOKEN = "kvorum-token";
 const USER = "kvorum-user";
 const MOST_TRIES = 6;
-const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|no namespace is served/;
+const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
 
 export class ApiError extends Error {
   constructor(code, text) {
