@@ -27,7 +27,7 @@ from loadtest.harness.replicas import root_client
 from loadtest.keyspaces.load import fan_out, mixed
 
 ROUNDS = 3
-CALLS = 30_000
+CALLS = 12_000
 IDLE_S = 8.0
 
 

@@ -149,7 +149,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.cluster }}: keyspace {{ $labels.keyspace }} has exceeded its quota'
-          description: Compact it or raise its quota with `kvorumctl keyspace update`, then disarm its alarm.
+          description: Compact it and disarm its alarm, or raise its quota with `kvorumctl keyspace update`.
 
       - alert: KvorumKeyspaceFrozen
         expr: max by (cluster) (kvorum_keyspaces{job="etcd", state="frozen"}) > 0

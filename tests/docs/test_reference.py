@@ -63,7 +63,7 @@ def test_every_public_name_and_member_is_listed(module):
 
 def test_the_operations_pages_name_real_flags_and_metrics():
     metrics = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:etcd|kvorum|grpc)_\w+", OPERATIONS)}
-    assert metrics and metrics <= set(MEMBER_SERIES)
+    assert metrics - set(MEMBER_SERIES) == {"kvorum_replicator_"}  # a prefix of kvorumctl's metrics
     of_other_programs = {"no-block", "nonblocking"}
     assert set(re.findall(r"`--([\w-]+)[`= ]", OPERATIONS)) - rows(render("flags.md")) == of_other_programs
 
