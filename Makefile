@@ -108,7 +108,7 @@ moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, 
 sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)
 	$(if $(SEED),,KVORUM_RAFT_SEEDS=$(or $(SEEDS),1000) $(BIN)/python -m pytest tests/node/raft/test_core_properties.py)
-	$(if $(SEED),,KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/replication/test_simulation.py)
+	$(if $(SEED),,KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/replication/test_*simulation.py)
 
 upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows, and the whole suite with them
 	rm -rf $(VENV)

@@ -54,6 +54,8 @@ class Options(NamedTuple):
     """Stops the etcd members at these endpoints for good, or raises ReplicationError."""
     stop_is_required: bool = False
     """The operator relies on `stop_source`, so a kvorum source is an error."""
+    copies_settings: bool = False
+    """The replica takes over the frozen source's quota and retention."""
 
 
 class Cutover:
@@ -213,6 +215,9 @@ class Cutover:
         await session.compact(final.compact_revision)
         if not session.is_intact(final):
             await session.verify()
+        settings = final.entry.settings
+        if self._options.copies_settings and claim.entry.settings != settings:  # last: a quota may raise NOSPACE
+            await claim.change(ChangeRequest.UPDATE, lambda now: now.settings == settings, settings=settings)
         await claim.report()
         replica = await claim.refresh()
         await _require_unchanged(source, replica)

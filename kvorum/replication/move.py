@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
+from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description, Settings
 from kvorum.replication import recovery
 from kvorum.replication.catalog import SERVING, Keyspaces, already_exists
 from kvorum.replication.cutover import Cutover, Options
@@ -22,7 +22,7 @@ class Move:
         self._source = source
         self._importer = importer
         self._target, self._name, self._host = importer.target, importer.name, importer.host
-        self._options = Options(freeze_timeout_s, None)
+        self._options = Options(freeze_timeout_s, None, copies_settings=True)
         self.pause_s: float | None = None
 
     async def run(self, *, keep_source: bool) -> Description:
@@ -47,17 +47,23 @@ class Move:
         for entry in await self._source.copies(self._name, CatalogEntry.RETIRED):
             if entry.id == moved.entry.attempt.source_id and not keep_source:
                 await self._source.delete(entry)
+        await self._discard_unfinished(moved.entry)  # from a concurrent run, or a delayed request
         return moved
 
     async def abort(self) -> None:
-        """Thaws the source, and deletes the unfinished copy at the target."""
+        """Thaws the source, and deletes the unfinished copy at the target.
+
+        If the keyspace has moved to a third cluster meanwhile, that cluster is the source.
+        """
         if await self._target.copies(self._name, *SERVING):
             raise ReplicationError("cannot abort: the keyspace is active at the target. Run the move again to finish")
-        origin = await self._origin()
+        await self._discard_unfinished(await self._origin())
+        _require_unfrozen(await self._origin())
+
+    async def _discard_unfinished(self, origin: CatalogEntry) -> None:
         for entry in await self._target.copies(self._name, CatalogEntry.REPLICA, CatalogEntry.IMPORTING):
             if entry.lineage == origin.lineage:
                 await self._discard(origin, entry)
-        _require_unfrozen(await self._origin())
 
     async def _origin(self) -> CatalogEntry:
         origin = (await self._source.find(self._name)).entry
@@ -70,6 +76,7 @@ class Move:
         for replica in await self._target.copies(self._name, CatalogEntry.REPLICA):
             if replica.lineage != origin.lineage:
                 raise already_exists(self._name)
+            await self._lift_quota(replica)
             try:
                 return await self._cut_over(origin, replica)
             except Diverged as error:
@@ -77,12 +84,20 @@ class Move:
                 await self._discard(origin, replica)
         return None
 
+    async def _lift_quota(self, replica: CatalogEntry) -> None:
+        """Removes a quota that would keep the replica from catching up. The cutover sets the source's."""
+        target = self._target.open(replica)
+        here, there = await self._source.find(self._name), await target.describe()
+        entry, quota = there.entry, there.quota_bytes
+        is_full = quota and (there.alarms or quota <= max(here.used_bytes, there.used_bytes))
+        if is_full and entry.state == CatalogEntry.REPLICA and entry.attempt.phase != Attempt.SEALED:
+            settings = _without_quota(entry.settings)
+            await target.change(entry, ChangeRequest.UPDATE, lambda now: now.settings == settings, settings=settings)
+
     async def _start(self, origin: CatalogEntry) -> Description:
         _require_unfrozen(await self._origin())
-        async with seeded(self._source.connection.in_keyspace(origin.id), self._importer, origin.settings) as (
-            replica,
-            follower,
-        ):
+        source = self._source.connection.in_keyspace(origin.id)
+        async with seeded(source, self._importer, _without_quota(origin.settings)) as (replica, follower):
             try:
                 return await self._follow_and_cut_over(origin, replica, follower)
             except (ReplicationError, asyncio.CancelledError):
@@ -114,12 +129,23 @@ class Move:
     async def _discard(self, origin: CatalogEntry, entry: CatalogEntry) -> None:
         """The replica holds the only record that allows a thaw, so it is deleted last."""
         target = self._target.open(entry)
-        if entry.state == CatalogEntry.REPLICA:
+        is_overtaken = entry.attempt.source_id not in (0, origin.id) and entry.epoch < origin.epoch
+        if entry.state == CatalogEntry.REPLICA and is_overtaken:
+            await recovery.close_attempt(target, entry.attempt)  # its source was replaced, and must not thaw
+        elif entry.state == CatalogEntry.REPLICA:
             await recovery.abort(self._source.connection.in_keyspace(origin.id), target)
         now = (await target.describe()).entry
         if now.state != entry.state:
             raise ReplicationError(f"the copy at the target has become {state_name(now)}")
         await self._target.delete(now)
+
+
+def _without_quota(settings: Settings) -> Settings:
+    """The source may exceed its quota, and a replica that did would reject its events."""
+    unlimited = Settings()
+    unlimited.CopyFrom(settings)
+    unlimited.quota_bytes = 0
+    return unlimited
 
 
 def _require_unfrozen(origin: CatalogEntry) -> None:

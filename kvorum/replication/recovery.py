@@ -30,11 +30,12 @@ async def source_of(connection: Connection, attempt: Attempt) -> Source:
 
 async def abort_attempt(source: Source, target: Keyspace, attempt: Attempt) -> None:
     """Rules out the attempt's promotion, and only then thaws the source."""
-    await _close(target, attempt)
+    await close_attempt(target, attempt)
     await source.thaw(attempt)
 
 
-async def _close(target: Keyspace, attempt: Attempt) -> None:
+async def close_attempt(target: Keyspace, attempt: Attempt) -> None:
+    """Rules out the attempt's promotion."""
     entry = (await target.describe()).entry
     while entry.state == CatalogEntry.REPLICA and entry.attempt.id == attempt.id and entry.attempt.phase in IN_PROGRESS:
         entry = (await target.change(entry, ChangeRequest.ABORT, lambda _: True, attempt=attempt)).entry
@@ -59,7 +60,7 @@ async def abort(connection: Connection, target: Keyspace) -> bool:
         if attempt.source_id:
             raise
         # A stopped etcd may start again only when no delayed PROMOTE can succeed.
-        await _close(target, attempt)
+        await close_attempt(target, attempt)
         advice = "The cutover is closed. Start etcd, and run `replica abort` again to disarm its alarm"
         raise ReplicationError(f"{error}\n{advice}") from None
     await abort_attempt(source, target, attempt)

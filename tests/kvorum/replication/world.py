@@ -262,10 +262,13 @@ class Process:
         self.crashed = False
         self.task = None
         self.log = []
-        self.source = Wire(self, world.source)
-        self.target = Keyspace(Wire(self, replica or world.replica))
+        self.source = self.connect(world.source)
+        self.target = Keyspace(self.connect(replica or world.replica))
         now = asyncio.get_running_loop().time
         self.host = Host("host", lambda: int(now() * 1000) + 1, lambda: world.random.getrandbits(63), self.log.append)
+
+    def connect(self, cluster):
+        return Wire(self, cluster)
 
     async def stop_source(self, _endpoints):
         await asyncio.sleep(0.01)

@@ -130,6 +130,21 @@ def following(server, line):
             follower.communicate()
 
 
+@pytest.mark.parametrize("name", ["unseeded", "seeded"])
+def test_a_keyspace_over_its_quota_moves_with_its_latest_settings(clusters, name):
+    east, west = clusters
+    ctl(east, f"keyspace create {name} --quota=100KB")
+    if name == "seeded":
+        source = f"--source={east.address} --source-user=root:operator --source-keyspace={name}"
+        following(west, f"--keyspace={name} replica follow {source}")
+    ctl(east, f"keyspace update {name} --quota=200KB --auto-compaction-retention=1")
+    east.client(keyspace=name, **ROOT).put("k", bytes(300_000))
+    ctl(east, f"keyspace move {name} {to(west)}")
+    (moved,) = copies(west, name)
+    assert (moved["keys"], moved["quota_bytes"], moved["retention_seconds"]) == (1, 200_000, 3600)
+    wait_until(lambda: copies(west, name)[0]["alarms"] == ["NOSPACE"], "the alarm")
+
+
 @pytest.mark.parametrize("ending", ["finish", "abort"])
 def test_an_interrupted_move(clusters, ending):
     east, west = clusters
