@@ -4,12 +4,15 @@ import os
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from threading import Event
+from urllib.request import urlopen
 
 import pytest
 
 from kvorum import EtcdError, NoSpace
 from kvorum.client import api
+from kvorum.embed.ports import Port
 from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import reference_tool, wait_until
@@ -180,3 +183,24 @@ def test_a_reload_adds_a_cluster_and_reassigns_a_tenant(fleet):
             assert fails(lambda: west.get("k"), "no namespace")
     finally:
         fleet.write_file(TENANTS)
+
+
+def test_watches_are_coalesced_within_a_keyspace(fleet):
+    with (
+        Port() as port,
+        fleet.proxy({"metrics-addr": f"http://127.0.0.1:{port.number}"}) as proxy,
+        ExitStack() as stack,
+    ):
+        names = ("east", "east", "east", "west", "west")
+        clients = [stack.enter_context(fleet.client(proxy, name)) for name in names]
+        watches = [stack.enter_context(client.watch("shared")) for client in clients]
+        clients[0].put("shared", "east")
+        clients[-1].put("shared", "west")
+        assert tuple(next(watch).events[0].value.decode() for watch in watches) == names
+
+        def metrics():
+            with urlopen(f"http://127.0.0.1:{port.number}/proxy/metrics", timeout=30) as response:
+                return response.read().decode()
+
+        wait_until(lambda: "\netcd_grpc_proxy_watchers_coalescing_total 3" in metrics(), "coalescing")
+        assert 'kvorum_grpc_proxy_cluster_up{cluster="c1"} 1' in metrics()
