@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
+from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.auth.tokens import SimpleTokens
@@ -72,7 +73,7 @@ CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE,
 TXN_READ: Final = int(Op.TXN_READ)
 
 UNCOUNTED: Final = frozenset({Op.DESCRIBE, Op.HASH_KV, Op.COMPACTION_HASHES})
-"""Monitoring and corruption checks do not count as a keyspace's reads."""
+"""With ANY_EPOCH these are monitoring and corruption checks, which do not count as a keyspace's reads."""
 
 MAX_FORWARDS: Final = 10_000
 """Limit on queued frames of forwarded requests."""
@@ -351,7 +352,7 @@ class ReadDispatcher(SlicedReads):
             if op in CLUSTER_READS:
                 raise ApiError(errors.NOT_IN_KEYSPACE)
             keyspace = named = self._machine.named.find(user, op)
-            named.reads += op not in UNCOUNTED
+            named.reads += op not in UNCOUNTED or ADDRESS.unpack_from(user)[1] != ANY_EPOCH
             user = user[ADDRESS.size :]
         if not keyspace.users.enabled:
             user = b""

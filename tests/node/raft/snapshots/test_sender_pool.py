@@ -363,7 +363,7 @@ def test_a_process_of_its_own_sends(tmp_path: Path, checkpoint: Path) -> None:
             assert processes.sending.figures()["etcd_network_snapshot_send_inflights_total"] == [[["2"], 1]]
             await until(lambda: follower.receiving.exists() or bool(processes.told))
             own = os.getpriority(os.PRIO_PROCESS, 0)
-            assert os.getpriority(os.PRIO_PROCESS, pid) == own + sender_module.NICENESS or processes.told
+            assert os.getpriority(os.PRIO_PROCESS, pid) == min(own + sender_module.NICENESS, 19) or processes.told
             await until(lambda: bool(processes.told))
             assert processes.told == [(FOLLOWER, True)]
             assert contents(follower.received) == contents(checkpoint)
