@@ -112,7 +112,13 @@ class KeyspaceChecker:
 
     def _check_current(self, entry: CatalogEntry) -> Steps[None]:
         before = read_reply((yield from self._query(entry.id, Op.HASH_KV)))
-        peers = yield partial(self._query_peers, entry.id, before.found.revision)
+        revision = before.found.revision
+        # At the compact revision, peers would return the hash from before that compaction (H8): get the current one.
+        peers = yield partial(self._query_peers, entry.id, 0 if revision == before.found.compact_revision else revision)
+        peers = {
+            member_id: "at another revision" if isinstance(one, PeerHash) and one.found.revision != revision else one
+            for member_id, one in peers.items()
+        }
         after = read_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
         self._report(entry, before.found, peers, compare_now(self._member.member_id, before, peers, after))
 

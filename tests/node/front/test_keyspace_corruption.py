@@ -55,10 +55,9 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
         url = f"http://{follower.peer_address}"
         assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, importing.id) == FUTURE_REVISION
         assert ask_hash(url, header.cluster_id, 0, config().peer_tls, 30, 99) == errors.NO_KEYSPACE.message
-        wait_until(
-            lambda: any(line["level"] == "info" for line in leader.logged("finished keyspace corruption check")),
-            "a check of all members",
-        )
+        finished = "finished keyspace corruption check"
+        earlier = len(leader.logged(finished)) if flags is PERIODIC else 0
+        wait_until(lambda: any(line["level"] == "info" for line in leader.logged(finished)[earlier:]), "a full check")
         follower.stop()
         assert alarms(leader) == []
 
