@@ -199,6 +199,8 @@ class _File:
         if bool(cert) != bool(key):
             raise self._error(node, where, "cert and key must be given together")
         skips = skip in fields and self._flag(fields[skip], f"{where}.{skip}")
+        if not (ca or cert or skips):
+            raise self._error(node, where, "needs cacert or cert; for the system's CAs, use https:// endpoints instead")
         return UpstreamTls(ca_file=ca, cert_file=cert, key_file=key, skip_verify=skips)
 
     def _keyspace(self, fields: dict[str, yaml.Node], where: str) -> str:

@@ -88,12 +88,18 @@ async def status(run: Run) -> None:
     run.show(lines(_readable(fields)), fields)
 
 
+def _require_unfrozen(entry: CatalogEntry) -> None:
+    if entry.state == CatalogEntry.FROZEN:
+        raise CommandFailed("the keyspace is frozen: finish or abort its move first")
+
+
 @operator_command
 async def update(run: Run) -> None:
     """Runs `keyspace update`."""
     if not any(flag.name in run.given.changed for flag in SETTINGS):
         raise CommandFailed("specify --quota or --auto-compaction-retention", EXIT_BAD_ARGUMENTS)
     entry = (await run.keyspaces.find(_name(run))).entry
+    _require_unfrozen(entry)
     keyspace, settings = run.keyspaces.open(entry), run.settings(entry.settings)
     await keyspace.change(entry, ChangeRequest.UPDATE, lambda now: now.settings == settings, settings=settings)
     run.show(f"Keyspace {entry.name} updated\n", _fields(run, await keyspace.describe()))
@@ -109,8 +115,7 @@ async def delete(run: Run) -> None:
     if len(chosen) != 1:
         listed = ", ".join("{id} ({state})".format(**_fields(run, one)) for one in copies)
         raise CommandFailed(f"select one copy of the keyspace with --id: {listed}")
-    if chosen[0].entry.state == CatalogEntry.FROZEN:
-        raise CommandFailed("the keyspace is frozen: finish or abort its move first")
+    _require_unfrozen(chosen[0].entry)
     shown = _readable(_fields(run, chosen[0]))
     await run.confirm(
         "Keyspace {name} ({state}, {keys} keys, {size}) will be deleted with its leases and users.".format(**shown)

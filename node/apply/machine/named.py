@@ -22,9 +22,9 @@ from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Cluster, Ha
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, NamedStore
-from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, Op
+from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
-from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
+from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, AuthRoleAddRequest
 
 TABLE: Final = b"G"
 """Rows: TABLE + 8 bytes of ID -> LIVE, or PURGING until a deleted keyspace's rows are gone."""
@@ -162,6 +162,9 @@ class NamedKeyspace(KeyspaceMachine):
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
         if request in _GROWS_USERS:
             require(self.users.size_bytes < MAX_USERS_BYTES, f"users and roles are limited to {MAX_USERS_BYTES} bytes")
+        if request is AuthRoleAddRequest:  # a cluster snapshot stores the name as a key, whose size is limited
+            name = AuthRoleAddRequest.FromString(body).name
+            require(len(name.encode()) <= MAX_NAME_BYTES, f"a role name is limited to {MAX_NAME_BYTES} bytes")
         return super()._change_users(request, body)
 
 

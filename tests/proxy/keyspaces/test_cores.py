@@ -77,6 +77,7 @@ A = "{name: a, keyspace: a, default: true}"
         (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: []}}]", "no endpoint"),
         (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['ftp://h:1']}}]", "unknown scheme"),
         (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1'], tls: {{cert: c}}}}]", "together"),
+        (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1'], tls: {{}}}}]", "needs cacert"),
         (f"tenants: [{A}]\nclusters: [{{name: c, endpoints: ['h:1']}}, {{name: c, endpoints: ['h:2']}}]", "twice"),
     ],
 )

@@ -90,7 +90,7 @@ class Authorizer:
         }
 
     def close(self) -> None:
-        """Breaks the reference cycles, which the apply process does not collect."""
+        """Breaks the reference cycles, because the apply process disables the garbage collector."""
         self._checks.clear()
 
     def check(self, op: int, asks: bytes, body: bytes) -> None:

@@ -102,7 +102,7 @@ class AuthStore:
         }
 
     def close(self) -> None:
-        """Breaks the reference cycles, which the apply process does not collect."""
+        """Breaks the reference cycles, because the apply process disables the garbage collector."""
         del self.rights, self._changes
 
     # queries

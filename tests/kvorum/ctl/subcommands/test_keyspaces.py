@@ -59,6 +59,16 @@ def to(server):
     return f"--to={server.address} --to-user=root:operator --freeze-timeout=30s"
 
 
+def test_a_role_name_cannot_break_the_cluster_snapshot(clusters, tmp_path):
+    east, _ = clusters
+    ctl(east, "keyspace create roles")
+    with east.client(keyspace="roles", **ROOT) as db:
+        db.add_role("r" * 4096)
+        with pytest.raises(EtcdError, match="limited to 4096 bytes"):
+            db.add_role("r" * 40_000)
+    ctl(east, f"snapshot save {tmp_path}/all.db")
+
+
 def test_life_cycle(clusters):
     east, _ = clusters
     assert ctl(east, "keyspace create alpha --quota=100KiB --auto-compaction-retention=1") == "Keyspace alpha created\n"
@@ -164,6 +174,7 @@ def test_an_interrupted_move(clusters, ending):
     attempt = Attempt(id=1, source_cluster_id=source.header.cluster_id, source_id=ids[east], source_version=1)
     for server, entry, action in ((west, target.entry, "OPEN"), (east, source.entry, "FREEZE")):
         call(server, CHANGE, ChangeRequest(action=action, id=entry.id, version=entry.version, attempt=attempt))
+    assert "frozen" in ctl(east, f"keyspace update {ending} --quota=1GiB", 1)
     ctl(east, f"keyspace move {ending} {to(west)} --abort={ending == 'abort'}")
     states = [[one["state"] for one in copies(server, ending)] for server in clusters]
     assert states == ([["active"], []] if ending == "abort" else [[], ["active"]])
