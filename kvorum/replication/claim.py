@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn
 
 from kvorum import errors
+from kvorum.node.links.requests import MAX_NAME_BYTES
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
 from kvorum.replication.checks import Pair
 from kvorum.replication.etcd import Source
@@ -91,6 +92,11 @@ class Claim:
 
     async def send(self, changes: Changes) -> None:
         """Applies changes without events, which are idempotent."""
+        if self.entry.name and any(
+            len(one.name) > MAX_NAME_BYTES for one in (*changes.users.users, *changes.users.roles)
+        ):
+            # A cluster snapshot stores the names as keys, whose size is limited.
+            raise ReplicationError(f"the user and role names of a keyspace are limited to {MAX_NAME_BYTES} bytes")
         await self.write(changes.SerializeToString())
 
     async def write(self, data: bytes, last: int = 0, previous: Awaitable[None] | None = None) -> None:

@@ -79,9 +79,14 @@ async def freezing_attempts(source: Source) -> list[Attempt]:
     return [now.entry.attempt] if now.entry.state == CatalogEntry.FROZEN else []
 
 
-async def force_promotion(target: Keyspace, entry: CatalogEntry, bump_revision: int, keep_leases: bool) -> Description:
+async def force_promotion(
+    target: Keyspace, entry: CatalogEntry, bump_revision: int, keep_leases: bool, now_ms: int
+) -> Description:
     """Activates a copy without its source."""
     epoch = entry.epoch + 2  # a cutover that this copy does not know of may have used the next one
+    if entry.name:
+        # Proxies never return to a lower epoch, and a backup may predate any number of moves and earlier restores.
+        epoch = max(epoch, now_ms)
     return await target.change(
         entry,
         ChangeRequest.FORCE,

@@ -14,6 +14,7 @@ from kvorum import TLS, Client
 from loadtest.harness.launcher import Server, server_environment
 from loadtest.harness.replicas import connection_flags, tool
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
+from loadtest.harness.slow_sync import slow_syncs
 from ops.certificates import Validity, Wanted, provide
 
 
@@ -63,10 +64,13 @@ class Fleet:
 
 
 @contextlib.contextmanager
-def running_fleet(count: int, size: int = 1, flags: Mapping[str, str] | None = None) -> Iterator[Fleet]:
+def running_fleet(
+    count: int, size: int = 1, flags: Mapping[str, str] | None = None, sync_delay_s: float = 0.0
+) -> Iterator[Fleet]:
     """`count` clusters of `size` members. They are killed on exit."""
     clusters: list[SecureCluster] = []
     with contextlib.ExitStack() as stack:
+        slow = stack.enter_context(slow_syncs(sync_delay_s)) if sync_delay_s else None
         try:
             for _ in range(count):
                 directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvorum-fleet-")))
@@ -76,7 +80,10 @@ def running_fleet(count: int, size: int = 1, flags: Mapping[str, str] | None = N
                 clusters.append(
                     stack.enter_context(contextlib.closing(SecureCluster(directory, flags or {}, size=size)))
                 )
-                clusters[-1].start()
+                if slow is None:
+                    clusters[-1].start()
+                else:
+                    slow.submit(clusters[-1].start).result()
                 clusters[-1].enable_auth({})
             yield Fleet(clusters)
         finally:

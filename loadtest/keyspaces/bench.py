@@ -112,9 +112,9 @@ def clusters(_members: int) -> None:
             compare("request", {str(n): partial(run_mixed, fleet, proxy, contexts[:n] * 32, n) for n in (1, 2, 4, 8)})
 
 
-def move(megabytes: int, members: int) -> None:
+def move(megabytes: int, members: int, sync_delay_s: float = 0.0) -> None:
     """The slowest put of one client while a keyspace of incompressible 10 kB values moves."""
-    with running_fleet(2, members) as fleet:
+    with running_fleet(2, members, sync_delay_s=sync_delay_s) as fleet:
         (name,) = create(fleet, 0, range(1))
         fleet.write_file([tenant(name)])
         with fleet.proxy() as proxy, fleet.client(proxy, name) as client, ThreadPoolExecutor(1) as pool:
@@ -145,6 +145,7 @@ CASES: dict[str, Callable[[int], None]] = {
     "fan-out": watches,
     "clusters": clusters,
     "move-10MB": partial(move, 10),
+    "move-slow-disk": partial(move, 100, sync_delay_s=0.01),
     "move-1GB": partial(move, 1000),
 }
 

@@ -10,8 +10,11 @@ extra evictions, never stale reads.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import mmap
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -27,7 +30,6 @@ _KEYS: Final = 8
 
 PLACES: Final = 1 << 16
 KEYSPACE_PLACES: Final = 1 << 10
-REGION_BYTES: Final = 8 * (_KEYS + PLACES)
 
 
 class SharedInvalidations:
@@ -83,14 +85,31 @@ class SharedInvalidations:
             own[place] = revision
 
 
+def region_bytes(places: int = PLACES) -> int:
+    """The size of one worker's region."""
+    return 8 * (_KEYS + places)
+
+
 def open_shared(path: Path, index: int, count: int, places: int = PLACES) -> SharedInvalidations:
     """Maps the file that `count` workers share, creating it if necessary. Raises OSError."""
-    size_bytes = 8 * (_KEYS + places)
+    size_bytes = region_bytes(places)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH)  # the mapping keeps a duplicate of the descriptor, and so the lock
+        if not os.fstat(descriptor).st_nlink:  # another worker has just removed it
+            return open_shared(path, index, count, places)
         os.ftruncate(descriptor, count * size_bytes)
         mapped = memoryview(mmap.mmap(descriptor, count * size_bytes))
     finally:
         os.close(descriptor)
     regions = [mapped[at : at + size_bytes].cast("Q") for at in range(0, count * size_bytes, size_bytes)]
     return SharedInvalidations(regions, index)
+
+
+def remove_unmapped(paths: Iterable[Path]) -> None:
+    """Removes the files that no worker has mapped. Raises OSError."""
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError, BlockingIOError), path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if os.fstat(file.fileno()).st_nlink:
+                path.unlink()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Hashable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,7 @@ from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
-from kvorum.proxy.cache.shared import KEYSPACE_PLACES, open_shared
+from kvorum.proxy.cache.shared import KEYSPACE_PLACES, open_shared, remove_unmapped
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
@@ -23,6 +24,7 @@ from kvorum.proxy.keyspaces.transport import KeyspaceTransport, patience_s
 from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
 from kvorum.proxy.tenants.namespaces_file import ClusterEntry, NamespacesFile
+from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
@@ -36,6 +38,9 @@ FIRST_POLL_S: Final = 1.0
 
 CONFIRM_S: Final = 0.5
 """A call waits this long before it fails for a missing keyspace, which may just have been created."""
+
+SWEEP_BACKENDS: Final = 256
+"""Workers run without the garbage collector, and a backend has reference cycles. So many are freed together."""
 
 ROUTE_CHANGED: Final = Status(Code.UNAVAILABLE, "kvorum: the route to the keyspace has changed")
 
@@ -76,6 +81,7 @@ class KeyspaceService:
         self._keyspaces: dict[str, _Keyspace] = {}
         self._held = HeldTotal()
         self._first_poll_until = 0.0
+        self._dropped = 0
         self._counts = Counter[str]()
         """Includes the counters of dropped backends and caches."""
 
@@ -111,7 +117,7 @@ class KeyspaceService:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in wanted.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all)
+            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all, self._is_held)
             cluster.upstream.on_change(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
         self._route_all()
@@ -197,6 +203,10 @@ class KeyspaceService:
             self._route(name, keyspace)
         return keyspace
 
+    def _is_held(self, client: Hashable) -> bool:
+        keyspace = self._keyspaces.get(client.keyspace) if isinstance(client, Tenant) else None
+        return keyspace is not None and keyspace.held.is_holding
+
     # Routes.
 
     def _refresh(self, name: str) -> None:
@@ -255,6 +265,18 @@ class KeyspaceService:
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()
             self._keep_counters(backend.watches.figures())
+            self._dropped += 1
+            if self._dropped == SWEEP_BACKENDS:
+                self._loop.call_soon(self._sweep)
+
+    def _sweep(self) -> None:
+        self._dropped = 0
+        gc.collect()
+        if self._worker.run_dir is not None:
+            try:
+                remove_unmapped(Path(self._worker.run_dir).glob("seen-*"))
+            except OSError as error:
+                self._logger.warn("cannot remove an unused cache file", error=str(error))
 
     def _new_cache(self, route: Route) -> RangeCache:
         worker, shared = self._worker, None

@@ -165,7 +165,7 @@ async def promote(run: Run) -> None:
     if keep_leases and before.entry.state != CatalogEntry.RETIRED:
         raise CommandFailed("--keep-leases is only for a retired or restored cluster", EXIT_BAD_ARGUMENTS)
     await run.confirm(losses(before, bump, keep_leases))
-    after = await recovery.force_promotion(target, before.entry, bump, keep_leases)
+    after = await recovery.force_promotion(target, before.entry, bump, keep_leases, run.host.now_ms())
     text = f"The {_subject(run)} is active at revision {after.header.revision}, epoch {after.entry.epoch}\n"
     run.show(text, status_of(after, run.host.now_ms()))
 

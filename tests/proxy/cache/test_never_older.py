@@ -30,7 +30,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.cache.invalidation import Invalidator
 from kvorum.proxy.cache.range_cache import MAX_AGE_S, RangeCache
-from kvorum.proxy.cache.shared import REGION_BYTES, SharedInvalidations
+from kvorum.proxy.cache.shared import SharedInvalidations, region_bytes
 from kvorum.ranges import covers
 from tests.seeds import rounds
 
@@ -59,7 +59,7 @@ class Cached(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        regions = [memoryview(bytearray(REGION_BYTES)).cast("Q") for _ in range(self.WORKERS)]
+        regions = [memoryview(bytearray(region_bytes())).cast("Q") for _ in range(self.WORKERS)]
         shares = [SharedInvalidations(regions, index) if self.WORKERS > 1 else None for index in range(self.WORKERS)]
         self.learners = [Invalidator(RangeCache(BOUND_BYTES, shared)) for shared in shares]
         self.learner = self.learners[0]

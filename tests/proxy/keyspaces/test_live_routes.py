@@ -13,13 +13,18 @@ import pytest
 from kvorum import EtcdError, NoSpace
 from kvorum.client import api
 from kvorum.embed.ports import Port
-from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest
+from kvorum.keyspaces import path_prefix
+from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, TxnRequest
+from kvorum.replication.catalog import CREATE
+from kvorum.replication.keyspace import CHANGE
 from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import reference_tool, wait_until
+from loadtest.harness.replicas import connection_flags, root_client, tool
 from loadtest.harness.secure_cluster import PASSWORD
 
 TENANTS = [
-    *map(tenant, ("moving", "east", "west", "late", "twice", "small")),
+    *map(tenant, ("moving", "east", "west", "late", "twice", "small", "old", "frozen0", "frozen1")),
     tenant("limited", limits={"write_bytes_per_second": 1000, "read_bytes_per_second": 1000, "watches": 1}),
 ]
 
@@ -204,3 +209,47 @@ def test_watches_are_coalesced_within_a_keyspace(fleet):
 
         wait_until(lambda: "\netcd_grpc_proxy_watchers_coalescing_total 3" in metrics(), "coalescing")
         assert 'kvorum_grpc_proxy_cluster_up{cluster="c1"} 1' in metrics()
+
+
+def test_a_forced_promotion_outranks_the_epochs_that_the_copy_has_missed(fleet, proxy):
+    def replica(at, *arguments):
+        flags = connection_flags(fleet.clusters[at], "endpoints", "")
+        subprocess.run(
+            [tool("kvorumctl"), "--keyspace=old", "replica", *arguments, "--yes", *flags], check=True, timeout=60
+        )
+
+    fleet.run(0, "create", "old")
+    with fleet.client(proxy, "old") as db:
+        db.put("k", "early")
+        fleet.run(0, "move", "old", "--keep-source", "--freeze-timeout=30s", to=1)
+        for _ in range(2):
+            replica(1, "retire")
+            replica(1, "promote", "--force")
+        db.put("k", "late")
+        fleet.run(1, "delete", "old", "--yes")
+        replica(0, "promote", "--force")
+        assert db.get("k").value == b"early"
+
+
+def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
+    names = ("frozen0", "frozen1")
+    listing = TxnRequest(success=[{"request_range": {"key": b"a", "range_end": b"z"}}])
+    cluster = fleet.clusters[0]
+    with ExitStack() as stack, ThreadPoolExecutor() as pool, root_client(cluster) as root:
+        changes, held = [], []
+        for number, name in enumerate(names, 1):
+            entry = root.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number)).entry
+            db = stack.enter_context(fleet.client(proxy, name))
+            db.put("k", "v")
+            change = api.Method(path_prefix(entry.id, 0) + CHANGE.path, CHANGE.request, CHANGE.reply)
+            request = ChangeRequest(action="FREEZE", id=entry.id, version=entry.version, attempt={"id": 1})
+            root.call(change, request)
+            request.action, request.version = ChangeRequest.THAW, entry.version + 1
+            changes.append((change, request))
+            held.append(pool.submit(db.call, api.TXN, listing))
+        with fleet.client(proxy, "east", timeout=3) as east:
+            for _ in range(200):
+                assert east.call(api.TXN, listing).succeeded
+        for change, request in changes:
+            root.call(change, request)
+        assert all(call.result(30).succeeded for call in held)

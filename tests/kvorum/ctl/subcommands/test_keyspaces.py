@@ -66,6 +66,12 @@ def test_a_role_name_cannot_break_the_cluster_snapshot(clusters, tmp_path):
         db.add_role("r" * 4096)
         with pytest.raises(EtcdError, match="limited to 4096 bytes"):
             db.add_role("r" * 40_000)
+    with start_kvorum() as other:
+        other.client().add_role("r" * 32_768)
+        path = save(other.address, tmp_path / "other.db")
+        for line in (f"keyspace import long {path}", f"--keyspace=long replica follow --source={other.address}"):
+            assert "limited to 4096 bytes" in ctl(east, line, 1)
+    assert copies(east, "long") == []
     ctl(east, f"snapshot save {tmp_path}/all.db")
 
 

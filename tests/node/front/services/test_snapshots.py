@@ -3,6 +3,7 @@
 import os
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -14,8 +15,16 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.member import Limits, Member
-from kvorum.node.front.services.snapshots import MAX_SNAPSHOTS, SnapshotCall, Snapshots, close_in_thread
+from kvorum.node.front.services.snapshots import (
+    MAX_PER_KEYSPACE,
+    MAX_SNAPSHOTS,
+    RESERVED,
+    SnapshotCall,
+    Snapshots,
+    close_in_thread,
+)
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK
+from kvorum.node.links.requests import OWN
 from kvorum.pb.rpc_pb2 import SnapshotResponse
 from tests.fakes import Head, Stream
 
@@ -165,3 +174,19 @@ def test_a_learner_serves_it(front: FrontUnderTest) -> None:
     front.member.is_learner = True
     front.open(Stream())
     assert front.asked == [1]
+
+
+def test_tenants_leave_slots_for_moves_and_for_the_cluster(front: FrontUnderTest) -> None:
+    def is_admitted(member: Member, keyspace_id: int, user: bytes = b"") -> bool:
+        stream = Stream()
+        front.service.open(stream, Head(), member, keyspace_id)._on_user(user)
+        return stream.ended is None
+
+    def keyspace() -> Member:
+        return replace(front.member, streams={})
+
+    greedy = keyspace()
+    assert sum(is_admitted(greedy, 1) for _ in range(MAX_SNAPSHOTS)) == MAX_PER_KEYSPACE
+    assert sum(is_admitted(keyspace(), 2) for _ in range(MAX_SNAPSHOTS)) == MAX_SNAPSHOTS - RESERVED - MAX_PER_KEYSPACE
+    assert sum(is_admitted(keyspace(), 3, OWN) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2
+    assert sum(is_admitted(front.member, 0) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2

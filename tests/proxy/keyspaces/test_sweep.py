@@ -1,0 +1,48 @@
+"""A worker has no garbage collector, and must still free what a keyspace leaves behind."""
+
+import asyncio
+import gc
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.proxy.cache.range_cache import CachePool
+from kvorum.proxy.cache.shared import open_shared, remove_unmapped
+from kvorum.proxy.keyspaces import service
+from kvorum.proxy.keyspaces.routing import Copy, Route
+from kvorum.proxy.watch.service import WatchService
+
+
+def test_only_files_that_no_worker_maps_are_removed(tmp_path):
+    path = tmp_path / "seen-1"
+    workers = [open_shared(path, index, 2) for index in range(2)]
+    while workers:
+        remove_unmapped([path])
+        assert path.exists()
+        workers.pop()
+    remove_unmapped([path, path])
+    assert not path.exists()
+
+
+def test_a_keyspace_that_is_recreated_many_times_leaves_a_bounded_amount(tmp_path):
+    async def recreate():
+        config = SimpleNamespace(workers=2, serializable_ordering=False)
+        worker = SimpleNamespace(config=config, index=0, run_dir=str(tmp_path))
+        callers = Mock(resolve_or_wait=lambda *_: SimpleNamespace(keyspace="a"))
+        keyspaces = service.KeyspaceService(worker, callers, CachePool(1 << 20), Mock(), Mock())
+        cluster = keyspaces._clusters["c"] = SimpleNamespace(error="", copies={}, budget=None)
+        keyspaces._find(None, None)
+        for lineage in range(1, service.SWEEP_BACKENDS + 11):
+            cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]
+            keyspaces._route_all()
+            await asyncio.sleep(0)
+        return sum(isinstance(one, WatchService) for one in gc.get_objects()) - before
+
+    gc.collect()
+    before = sum(isinstance(one, WatchService) for one in gc.get_objects())
+    gc.disable()
+    try:
+        assert 1 <= asyncio.run(recreate()) <= 10
+    finally:
+        gc.enable()
+    assert 1 <= len(list(tmp_path.iterdir())) <= 10
