@@ -15,7 +15,7 @@ from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.reads import CachedReads, InvalidatingUpstream
 from kvorum.proxy.callers import Callers
 from kvorum.proxy.calls import Relays
-from kvorum.proxy.large_reads import LargeReads
+from kvorum.proxy.large_reads import LargeReads, Unheld
 from kvorum.proxy.lease.keep_alive import KeepAliveService
 from kvorum.proxy.watch.service import WatchService
 from kvorum.wire.reply_budget import ReplyBudget
@@ -63,12 +63,15 @@ class Backend:
         *,
         ordered: bool,
         owned: Callable[[bytes], bytes | None] | None = None,
+        unheld: Unheld | None = None,
     ) -> None:
         loop = asyncio.get_running_loop()
         invalidator = Invalidator(cache)
         transport = InvalidatingUpstream(upstream, invalidator)
         self._relays = Relays(transport, callers, budget)
         large_reads = LargeReads(transport.call, callers, budget)
+        if unheld is not None:
+            large_reads.unheld, large_reads.call_with_slot = unheld, InvalidatingUpstream(unheld, invalidator).call
         self.keep_alives = KeepAliveService(
             transport, callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
         )

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from functools import partial
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Protocol
 
 from kvorum import errors
-from kvorum.client.transport.interfaces import Call
-from kvorum.errors import ApiError, Code
+from kvorum.client.transport.interfaces import Call, Transport
+from kvorum.errors import ApiError, Code, Status
 from kvorum.methods import DELETE_RANGE, TXN
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
+from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, Retry
 from kvorum.wire.calls import CANCELLED_TEXT, PIECEWISE_BYTES
 from kvorum.wire.head import Head
 from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget, is_gone
@@ -32,11 +32,22 @@ MANY_KEYS: Final = 8
 """A call that returns fewer is sent immediately. The transaction of a lock returns two."""
 
 
+class Unheld(Transport, Protocol):
+    """A keyspace's transport for calls with a slot. If it held them, a frozen keyspace would keep the slot."""
+
+    def now(self) -> float:
+        """Monotonic seconds."""
+
+    def hold(self, retry: Retry, size_bytes: int, since: float, timeout_s: float | None, text: str) -> bool:
+        """Holds a call that has failed with this text, unless that is no rejection."""
+
+
 class LargeReads:
     """One worker's shared state for budgeted reads. Also serves Txn and DeleteRange, which may return keys."""
 
     def __init__(self, call: Call, callers: Callers, budget: ReplyBudget) -> None:
-        self.call = call
+        self.call = self.call_with_slot = call
+        self.unheld: Unheld | None = None
         self.budget = budget
         self.known_large: set[int] = set()
         """Hashes of the requests whose last reply was large."""
@@ -71,7 +82,17 @@ class LargeReads:
 class BudgetedCall:
     """One unary call; the upstream calls it with the outcome."""
 
-    __slots__ = ("_caller", "_connection", "_has_slot", "_head", "_reads", "_request", "_response_filter", "_stream_id")
+    __slots__ = (
+        "_caller",
+        "_connection",
+        "_has_slot",
+        "_head",
+        "_reads",
+        "_request",
+        "_response_filter",
+        "_since",
+        "_stream_id",
+    )
 
     path: ClassVar[str]
 
@@ -93,6 +114,7 @@ class BudgetedCall:
         self._request = request
         self._response_filter = response_filter
         self._has_slot = False
+        self._since = 0.0  # of its first rejection
 
     def send(self) -> None:
         """Forwards the request, now or in the client's turn."""
@@ -100,7 +122,8 @@ class BudgetedCall:
         if reads.known_large and not self._has_slot and hash(self._request) in reads.known_large:
             self.defer()
         else:
-            reads.call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
+            call = reads.call_with_slot if self._has_slot else reads.call
+            call(self.path, self._request, self, self._caller.metadata, self._head.timeout_s)
 
     def __call__(self, code: int, text: str, reply: bytes) -> None:
         if len(reply) <= COUNTED_BYTES and not self._has_slot:
@@ -108,6 +131,10 @@ class BudgetedCall:
             return
         if not code:
             self._remember(len(reply))
+        elif self._has_slot and self._is_held(text):
+            self._has_slot = False
+            self._reads.budget.release(self._client)
+            return
         if (
             self._has_slot
             or self._reads.budget.has_capacity(self._client, self._connection, len(reply))
@@ -117,6 +144,19 @@ class BudgetedCall:
             self._count_reply()
         else:
             self.defer()
+
+    def _is_held(self, text: str) -> bool:
+        unheld = self._reads.unheld
+        if unheld is None:
+            return False
+        self._since = self._since or unheld.now()
+        return unheld.hold(self._on_released, len(self._request), self._since, self._head.timeout_s, text)
+
+    def _on_released(self, error: Status | None) -> None:
+        if error is None:
+            self.defer()
+        else:
+            self._respond(*error, b"")
 
     def _is_idempotent(self) -> bool:
         return True

@@ -92,9 +92,8 @@ class Claim:
 
     async def send(self, changes: Changes) -> None:
         """Applies changes without events, which are idempotent."""
-        if self.entry.name and any(
-            len(one.name) > MAX_NAME_BYTES for one in (*changes.users.users, *changes.users.roles)
-        ):
+        names = [*(user.name for user in changes.users.users), *(role.name for role in changes.users.roles)]
+        if self.entry.name and any(len(name) > MAX_NAME_BYTES for name in names):
             # A cluster snapshot stores the names as keys, whose size is limited.
             raise ReplicationError(f"the user and role names of a keyspace are limited to {MAX_NAME_BYTES} bytes")
         await self.write(changes.SerializeToString())

@@ -98,11 +98,7 @@ class ReplyBudget:
     """A client is the unit of fairness: a connection, or a tenant. Waiting clients are served round-robin, and so
     are the connections of each."""
 
-    def __init__(
-        self, call_later: CallLater, now: Callable[[], float], is_held: Callable[[Hashable], bool] = lambda _: False
-    ) -> None:
-        """While `is_held(client)`, the client's call is not upstream, and its slot does not count against others."""
-        self._is_held = is_held
+    def __init__(self, call_later: CallLater, now: Callable[[], float]) -> None:
         self._call_later = call_later
         self._now = now
         self._building: set[Hashable] = set()
@@ -121,7 +117,7 @@ class ReplyBudget:
     def acquire(self, client: Hashable, sink: Any) -> bool:
         """Takes a slot if one is free now."""
         self._admit()
-        if not self._fits(client, connection_of(sink)) or client in self._building or not self._has_free_slot():
+        if not self._fits(client, connection_of(sink)) or client in self._building or len(self._building) >= SLOTS:
             return False
         self._building.add(client)
         return True
@@ -152,9 +148,6 @@ class ReplyBudget:
         _move_to_end(self._waiting, client)
         self._admit()
 
-    def _has_free_slot(self) -> bool:
-        return len(self._building) - sum(map(self._is_held, self._building)) < SLOTS
-
     def _fits(self, client: Hashable, connection: ServerConnection | None) -> bool:
         if (client, connection) in self._unsent:
             return self._all.fits(client)
@@ -177,7 +170,7 @@ class ReplyBudget:
 
     def _take_next(self) -> tuple[Hashable, Start] | None:
         self._measure()
-        if not self._has_free_slot():
+        if len(self._building) >= SLOTS:
             return None
         for client, waiting in self._waiting.items():
             if client in self._building:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
@@ -49,10 +49,7 @@ class _ClusterUpstream(Upstream):
 
 
 class Cluster:
-    """`on_change` gets the names whose copies have changed, or None if any route may be affected.
-
-    See `ReplyBudget` for `is_held`.
-    """
+    """`on_change` gets the names whose copies have changed, or None if any route may be affected."""
 
     def __init__(
         self,
@@ -60,7 +57,6 @@ class Cluster:
         config: ProxyConfig,
         logger: Logger,
         on_change: Callable[[Collection[str] | None], None],
-        is_held: Callable[[Hashable], bool],
     ) -> None:
         loop = self._loop = asyncio.get_running_loop()
         self.entry = entry
@@ -68,7 +64,7 @@ class Cluster:
         self._on_change = on_change
         endpoints = Endpoints(entry.endpoints, random.choice)
         self.upstream = _ClusterUpstream(endpoints, dialing(config, logger, entry.tls), logger)
-        self.budget = ReplyBudget(loop.call_later, loop.time, is_held)
+        self.budget = ReplyBudget(loop.call_later, loop.time)
         """Per cluster, because a read from a hung cluster keeps its slot."""
         self.copies: dict[str, list[Copy]] = {}
         """By name. They stay while the cluster is unreachable."""

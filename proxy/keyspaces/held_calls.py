@@ -44,11 +44,6 @@ class HeldCalls:
         self._size_bytes = 0
         self._is_ticking = False
 
-    @property
-    def is_holding(self) -> bool:
-        """Whether any call waits."""
-        return bool(self._calls)
-
     def hold(self, retry: Retry, size_bytes: int, give_up_at: float, error: Status) -> None:
         """`retry` gets None, or `error` at `give_up_at`; never within this call."""
         size_bytes += CALL_BYTES

@@ -33,7 +33,7 @@ def choose(name: str, copies: Sequence[Copy], previous: Route | None, *, all_res
     if len({route.lineage for route in serving}) > 1:
         return _error(Code.FAILED_PRECONDITION, name, "names unrelated keyspaces in several clusters")
     best = max(serving, key=lambda route: route.epoch, default=None)
-    if best is not None and (previous is None or previous.lineage != best.lineage or previous.epoch <= best.epoch):
+    if best is not None and not _is_superseded(best, copies, previous):
         if len({(route.cluster_id, route.id) for route in serving if route.epoch == best.epoch}) > 1:
             return _error(Code.FAILED_PRECONDITION, name, f"has several active copies at epoch {best.epoch}")
         return best
@@ -42,6 +42,15 @@ def choose(name: str, copies: Sequence[Copy], previous: Route | None, *, all_res
     if copies:
         return _error(Code.UNAVAILABLE, name, "has no active copy at its latest epoch")
     return _error(Code.FAILED_PRECONDITION, name, "does not exist")
+
+
+def _is_superseded(best: Route, copies: Sequence[Copy], previous: Route | None) -> bool:
+    """Whether a later epoch is known, or the tenant's own keyspace may be in the middle of a move."""
+    known = [copy.route for copy in copies] + ([] if previous is None else [previous])
+    if any(route.lineage == best.lineage and route.epoch > best.epoch for route in known):
+        return True
+    replicas = {copy.route.lineage for copy in copies if copy.state == CatalogEntry.REPLICA}
+    return previous is not None and previous.lineage in replicas - {best.lineage}
 
 
 def _error(code: Code, name: str, text: str) -> Status:

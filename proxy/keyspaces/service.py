@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Hashable
+from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -20,11 +20,10 @@ from kvorum.proxy.callers import Callers
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.routing import Route, choose
-from kvorum.proxy.keyspaces.transport import KeyspaceTransport, patience_s
+from kvorum.proxy.keyspaces.transport import KeyspaceTransport, UnheldTransport, patience_s
 from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
 from kvorum.proxy.tenants.namespaces_file import ClusterEntry, NamespacesFile
-from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
 from kvorum.wire.head import Head
@@ -106,6 +105,7 @@ class KeyspaceService:
             keyspace.held.release(ROUTE_CHANGED)
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
         wanted = {one.name: replace(one, operator=one.operator or file.operator) for one in entries if self._owners}
+        polled = {name: cluster.copies for name, cluster in self._clusters.items()}
         for name, cluster in list(self._clusters.items()):
             entry = wanted.get(name)
             if entry is not None and (entry.endpoints, entry.tls) == (cluster.entry.endpoints, cluster.entry.tls):
@@ -117,7 +117,8 @@ class KeyspaceService:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in wanted.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all, self._is_held)
+            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all)
+            cluster.copies = dict(polled.get(name, {}))  # or an older or unrelated copy would win until the first poll
             cluster.upstream.on_change(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
         self._route_all()
@@ -203,10 +204,6 @@ class KeyspaceService:
             self._route(name, keyspace)
         return keyspace
 
-    def _is_held(self, client: Hashable) -> bool:
-        keyspace = self._keyspaces.get(client.keyspace) if isinstance(client, Tenant) else None
-        return keyspace is not None and keyspace.held.is_holding
-
     # Routes.
 
     def _refresh(self, name: str) -> None:
@@ -256,7 +253,10 @@ class KeyspaceService:
         keyspace.transport.connect(cluster, route)
         ordered = self._worker.config.serializable_ordering
         callers = self._callers.within(name)
-        keyspace.backend = Backend(keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered)
+        unheld = UnheldTransport(keyspace.transport)
+        keyspace.backend = Backend(
+            keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered, unheld=unheld
+        )
 
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
         backend, keyspace.backend, keyspace.error = keyspace.backend, None, error

@@ -16,6 +16,7 @@ from kvorum.errors import Code, Status
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls
 from kvorum.proxy.keyspaces.routing import Route
+from kvorum.proxy.namespaces.response_filter import Retry
 from kvorum.wire import grpc
 from kvorum.wire.calls import CallHandler, ClientStream, Fields, UnaryDone
 
@@ -82,6 +83,31 @@ class KeyspaceTransport:
         stream = cluster.upstream.open(self.paths[path], responses, (metadata or ()) + cluster.operator, timeout_s)
         self.streams[responses] = stream
         return stream
+
+
+class UnheldTransport:
+    """A view of a KeyspaceTransport that leaves rejections to the caller. See `Unheld`."""
+
+    def __init__(self, transport: KeyspaceTransport) -> None:
+        self._transport = transport
+        self.open = transport.open
+        self.now = transport.loop.time
+
+    def call(
+        self, path: str, message: bytes, done: UnaryDone, metadata: Fields | None = None, timeout_s: float | None = None
+    ) -> None:
+        """See Upstream."""
+        transport, cluster = self._transport, self._transport.cluster
+        if cluster is None:
+            transport.loop.call_soon(done, *errors.NO_KEYSPACE, b"")
+        else:
+            cluster.upstream.call(transport.paths[path], message, done, (metadata or ()) + cluster.operator, timeout_s)
+
+    def hold(self, retry: Retry, size_bytes: int, since: float, timeout_s: float | None, text: str) -> bool:
+        """See `Unheld`."""
+        if text in REJECTIONS:
+            self._transport.held.hold(retry, size_bytes, since + patience_s(timeout_s), Status(Code.UNAVAILABLE, text))
+        return text in REJECTIONS
 
 
 class _Call:

@@ -3,6 +3,7 @@
 import pytest
 
 from kvorum import errors
+from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.keyspaces.held_calls import KEYSPACE_BYTES, HeldCalls, HeldTotal
@@ -84,3 +85,12 @@ A = "{name: a, keyspace: a, default: true}"
 def test_invalid_files(text, error):
     with pytest.raises(NamespacesFileError, match=error):
         parse_namespaces_file(text, "file")
+
+
+def test_a_copy_is_not_chosen_beside_a_later_epoch_or_the_replica_of_the_previous_lineage():
+    old, later, unrelated = Route("a", 1, 1, 7, 1), Route("b", 2, 2, 7, 9), Route("c", 3, 3, 8, 1)
+    superseded = [Copy(old, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.RETIRED, 1)]
+    assert "latest epoch" in choose("k", superseded, None, all_responded=True).message
+    moving = [Copy(unrelated, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.REPLICA, 1)]
+    assert choose("k", moving, later, all_responded=True).code == Code.UNAVAILABLE
+    assert choose("k", moving[:1], later, all_responded=False) == unrelated

@@ -253,3 +253,19 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(fleet, proxy):
         for change, request in changes:
             root.call(change, request)
         assert all(call.result(30).succeeded for call in held)
+
+
+def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(fleet):
+    fleet.run(0, "create", "own")
+    first, second = ({"name": f"c{at}", "endpoints": one.addresses} for at, one in enumerate(fleet.clusters))
+    fleet.write_file([tenant("own")])
+    try:
+        with Port() as closed, fleet.proxy() as proxy, fleet.client(proxy, "own") as db:
+            db.put("k", "v")
+            fleet.run(1, "create", "own")
+            wait_until(lambda: fails(lambda: db.get("k"), "unrelated keyspaces"), "the error")
+            fleet.write_file([tenant("own")], clusters=[first | {"endpoints": [f"127.0.0.1:{closed.number}"]}, second])
+            reload(proxy)
+            assert fails(lambda: db.put("k", "v"), "unrelated keyspaces")
+    finally:
+        fleet.write_file(TENANTS)
