@@ -18,7 +18,7 @@ from kvorum.node.links.requests import AUTHENTICATED, IN_KEYSPACE, Op
 
 class Capability(NamedTuple):
     """A record requires the capability if it has one of `ops` or `record_flags`. The store may rise to `store_format`
-    only when every member has it. The name consists of letters and hyphens, and never changes."""
+    only when every member has it. The name consists of letters, digits and hyphens, and never changes."""
 
     name: str
     ops: frozenset[int]
@@ -37,8 +37,9 @@ REPLICATION: Final = Capability(
     "replication", frozenset({Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL}), store_format=4
 )
 KEYSPACES: Final = Capability("keyspaces", frozenset({Op.KEYSPACE_CREATE}), IN_KEYSPACE, store_format=5)
+V2: Final = Capability("v2", frozenset({Op.V2_WRITE}), store_format=6)
 
-CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES)
+CAPABILITIES: Final = (AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES, V2)
 
 
 class Release(NamedTuple):

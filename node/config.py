@@ -224,6 +224,7 @@ class Config:
     host_whitelist: frozenset[str]
     enable_grpc_gateway: bool
     enable_console: bool
+    enable_v2: bool
 
     auth_tokens: AuthTokens
     bcrypt_cost: int

@@ -145,6 +145,11 @@ class JsonSocket(asyncio.Protocol):
     # The `Exchange` interface.
 
     @property
+    def ended(self) -> bool:
+        """See Exchange."""
+        return self._transport is None
+
+    @property
     def writable(self) -> bool:
         """See Exchange."""
         return self._transport is not None and not self._congested

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection
+from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlsplit
 
+MOVED_PERMANENTLY: Final = 301
 TEMPORARY_REDIRECT: Final = 307
 """Unlike 301 it keeps method and body."""
 
@@ -26,7 +28,9 @@ class Redirect(NamedTuple):
     body: bytes
 
 
-def redirect(method: str, target: str, subtrees: Collection[str] = ()) -> Redirect | None:
+def redirect(
+    method: str, target: str, subtrees: Collection[str] = (), status: int = TEMPORARY_REDIRECT
+) -> Redirect | None:
     """The redirect for a non-canonical path, or for one of `subtrees` (`/v3`) without its trailing slash; else None.
 
     `target` is the request target or an absolute URL, decoded as Latin-1.
@@ -49,11 +53,11 @@ def redirect(method: str, target: str, subtrees: Collection[str] = ()) -> Redire
     location = quote(f"{cleaned}?{query}" if query else cleaned, safe=_KEPT, encoding="latin-1")
     to = (b"Location", location.encode())
     if method not in ("GET", "HEAD"):
-        return Redirect(TEMPORARY_REDIRECT, (to,), b"")
+        return Redirect(status, (to,), b"")
     from html import escape  # loads the HTML entity table, which few members need
 
-    body = f'<a href="{escape(location)}">Temporary Redirect</a>.\n\n'
-    return Redirect(TEMPORARY_REDIRECT, (_HTML, to), body.encode())
+    body = f'<a href="{escape(location)}">{HTTPStatus(status).phrase}</a>.\n\n'
+    return Redirect(status, (_HTML, to), body.encode())
 
 
 def clean(path: str) -> str:

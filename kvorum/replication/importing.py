@@ -58,6 +58,8 @@ class Importer(NamedTuple):
         """Returns the active keyspace or the replica. After an error, the copy is deleted."""
         if file.has_named_keyspaces:
             self.host.log("The snapshot also holds named keyspaces; only its default keyspace is imported")
+        if file.has_v2_tree:
+            self.host.log("The snapshot also holds v2 keys, which are not imported")
         created = await self.target.create(self.name, settings, lineage, importing=True)
         try:
             return await self._fill(created.entry, file, as_replica)

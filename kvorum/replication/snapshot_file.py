@@ -39,6 +39,7 @@ class SnapshotFile:
             raise Damaged("it has no bucket of keys")
         self.size_bytes = file.size_bytes
         self.has_named_keyspaces = any(name.startswith(b"kvorum/") for name in file.buckets)
+        self.has_v2_tree = b"kvorum_v2" in file.buckets
         state, marks = dict(file.rows(b"auth")), dict(file.rows(b"meta"))
         self.users = Users(
             revision=int.from_bytes(state.get(b"authRevision", b"")[:8]),

@@ -36,6 +36,10 @@ class Exchange(Protocol):
         """The common name of the client certificate, if one was required."""
 
     @property
+    def ended(self) -> bool:
+        """Whether the response is finished or aborted."""
+
+    @property
     def writable(self) -> bool:
         """False while queued output exceeds the connection's high-water mark."""
 
@@ -72,23 +76,32 @@ NO_SNIFF: Final = (b"X-Content-Type-Options", b"nosniff")
 class Request:
     """An exchange with its parsed target, and the headers (CORS) that every response to it carries."""
 
-    __slots__ = ("always", "exchange", "method", "path", "query")
+    __slots__ = ("_query", "always", "exchange", "method", "path", "raw_path", "raw_query")
 
     def __init__(self, exchange: Exchange, always: Fields = ()) -> None:
         self.exchange = exchange
         self.method = exchange.method
         self.always = tuple(always)
-        try:
-            parts = urlsplit(exchange.target)
-        except ValueError:  # such as an unfinished IPv6 host in an absolute URL
-            self.path = ""
-            self.query: dict[str, list[str]] = {}
-            return
-        self.path = unquote(parts.path)
-        try:
-            self.query = parse_qs(parts.query, keep_blank_values=True, max_num_fields=1000) if parts.query else {}
-        except ValueError:
-            self.query = {}
+        self._query: dict[str, list[str]] | None = None
+        target = exchange.target
+        if target.startswith("/") and not target.startswith("//"):  # `urlsplit` takes 3 us
+            self.raw_path, _, self.raw_query = target.partition("#")[0].partition("?")
+        else:
+            try:
+                _, _, self.raw_path, self.raw_query, _ = urlsplit(target)
+            except ValueError:  # such as an unfinished IPv6 host in an absolute URL
+                self.raw_path = self.raw_query = ""
+        self.path = unquote(self.raw_path)
+
+    @property
+    def query(self) -> dict[str, list[str]]:
+        """The values of each parameter."""
+        if self._query is None:
+            try:
+                self._query = parse_qs(self.raw_query, keep_blank_values=True, max_num_fields=1000)
+            except ValueError:
+                self._query = {}
+        return self._query
 
     def header(self, name: bytes) -> str | None:
         """The first value of a header field, or None."""
@@ -116,11 +129,11 @@ class Request:
         """Responds to a request that matched no route (HT20)."""
         self.text(404, "404 page not found\n")
 
-    def only(self, method: str) -> bool:
-        """Whether the request has this method; if not, rejects it (HT4)."""
-        if self.method == method:
+    def only(self, *methods: str) -> bool:
+        """Whether the request has one of these methods; if not, rejects it (HT4)."""
+        if self.method in methods:
             return True
-        self.text(405, "Method Not Allowed\n", (b"Allow", method.encode()))
+        self.text(405, "Method Not Allowed\n", (b"Allow", ",".join(methods).encode()))
         return False
 
 

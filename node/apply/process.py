@@ -173,6 +173,7 @@ class Apply:
         logger.info("opened the database", took_s=round(host.now() - started, 3), revision=store.revision)
         self._read_index = self._reads.read_index
         self._serving = False
+        self._is_v2_open = False
         self._members_reported = 0  # the membership's change count when last reported
         self._has_progress = False  # not yet reported to raft
         self._progress_at = 0.0
@@ -301,6 +302,8 @@ class Apply:
         if self._read_index.waiting:
             reads.release(self._read_index.ready(self._machine.applied_index))
         self._more_reads = reads.answer()
+        if self._machine.v2 is not None:
+            self._machine.v2.send_events(self._outbox)
         self._outbox.flush()
         if not self._feed.sleeps:
             self._send_events()
@@ -369,6 +372,7 @@ class Apply:
             and self._members_reported == self._membership.changes
             and not self._lessor.backlog
             and not (self._named.touched or self._named.changed or self._feeds.due)
+            and not (self._machine.v2 is not None and self._machine.v2.has_unsent_events)
         )
 
     def _on_data(self, frame: Frame) -> None:
@@ -499,6 +503,9 @@ class Apply:
         if self._serving:
             self._metrics.expired_leases += self._own.expire(self._lessor, now)
             self._upkeep.expire_leases(now)
+            v2 = self._machine.v2
+            if v2 is not None and self._leadership.is_primary and (body := v2.sweep_request(self._host.wall_ns())):
+                self._own.sweep_v2(body, now)
 
     def _feed_events(self) -> None:
         events = self._store.take_events()
@@ -529,6 +536,14 @@ class Apply:
         self._upkeep.tick(now)
         self._reads.leases.retry()
         self._watch_space()
+        if self._config.enable_v2:
+            self._warn_of_open_v2()
+
+    def _warn_of_open_v2(self) -> None:
+        is_open = self._machine.users.enabled and not self._machine.load_v2().accounts.enabled
+        if is_open and not self._is_v2_open:
+            self._logger.warn("v3 authentication is enabled, but the v2 API is open: enable v2 authentication too")
+        self._is_v2_open = is_open
 
     def _watch_space(self) -> None:
         """Raises NOSPACE when the quota or the disk runs out, and flushes if that is due."""

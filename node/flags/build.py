@@ -234,6 +234,7 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         host_whitelist=frozenset(values.texts("host-whitelist")),
         enable_grpc_gateway=values.switch("enable-grpc-gateway"),
         enable_console=values.switch("enable-console"),
+        enable_v2=values.switch("enable-v2"),
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), notes),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), notes),
         auto_compaction=retention,

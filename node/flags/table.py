@@ -275,6 +275,7 @@ AUTH: Final = (
 )
 
 SERVICE: Final = (
+    Flag("enable-v2", B, "false", YES, "Serve the v2 HTTP API at /v2. It has its own keys, users and roles."),
     Flag("enable-console", B, "true", YES, "Serve the web console at /console. Requires --enable-grpc-gateway."),
     Flag("enable-grpc-gateway", B, "true", YES, "Also serve the API as JSON over HTTP (gRPC gateway)."),
     Flag("auto-compaction-mode", S, "periodic", YES, "Auto-compaction by age (periodic) or by count (revision)."),

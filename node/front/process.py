@@ -186,6 +186,12 @@ class FrontProcess:
         if config.enable_console and config.enable_grpc_gateway:
             console = ConsoleService(config, member, self._view, loop.call_later)
             unary.update(console.unary)
+        self._v2 = None
+        if config.enable_v2:
+            from kvorum.node.front.v2.routes import V2Routes
+
+            self._v2 = V2Routes(member, passwords, time.time_ns)
+            self.calls.on_v2_event = self._v2.watches.on_event
         self._gateway = gateway = None
         if config.enable_grpc_gateway:
             self._gateway = gateway = JsonGateway(
@@ -206,7 +212,13 @@ class FrontProcess:
                 http = MetricsHttp(self._pages)
             elif serves is not ListenerKind.GRPC:
                 access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
-                http = ClientHttp(access, self._pages, gateway, console.pages if console else None)
+                http = ClientHttp(
+                    access,
+                    self._pages,
+                    gateway,
+                    console.pages if console else None,
+                    self._v2.serve if self._v2 else None,
+                )
             has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
             # On such a TLS listener etcd uses Go's HTTP server, which does not limit pings (G12).
             counts_pings = not listener.is_secure or serves is ListenerKind.GRPC

@@ -49,6 +49,7 @@ class Op(IntEnum):
     REPLICATE = 43
     RETIRE_ALL = 44  # logged by --force-new-cluster
     KEYSPACE_CREATE = 45
+    V2_WRITE = 46  # see `v2.py`
     # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65
@@ -78,6 +79,7 @@ class Op(IntEnum):
     KEYSPACE_LIST = 93
     ACCESS = 94  # reply: ACCESS, for a keyspace in any state
     COMPACTION_HASHES = 95  # reply: a JSON list of [hash, previous compact revision, revision], the newest last
+    V2_READ = 96
 
 
 class AuthMethod(IntEnum):
@@ -153,6 +155,9 @@ MAX_NAME_BYTES: Final = 4096
 USERS_SEQUENCE: Final = 0
 """The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS. For a named keyspace,
 its ADDRESS follows."""
+
+V2_EVENTS_SEQUENCE: Final = (1 << 64) - 1
+"""The sequence of the unsolicited partial replies that carry v2 events."""
 
 ACCESS: Final = struct.Struct("<?B")
 """Whether authentication is enabled, and the state of the catalog entry."""

@@ -93,6 +93,7 @@ class SimulatedHost:
         self._generation = generation
         self._worker = worker
         self.now: Callable[[], float] = worker.now
+        self.wall_ns: Callable[[], int] = lambda: int(generation.scheduler.now_s * 1e9)
         self.working: AbstractContextManager[None] = nullcontext()
 
     def beat(self, now: float) -> None:

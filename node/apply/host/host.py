@@ -59,6 +59,7 @@ class Host(Protocol):
     """The operating system as apply sees it. `now` is monotonic seconds; enter `working` around long work."""
 
     now: Callable[[], float]
+    wall_ns: Callable[[], int]
     working: AbstractContextManager[None]
 
     def beat(self, now: float) -> None:
@@ -104,6 +105,7 @@ class ProcessHost:
         self._confirm = confirm
         self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
+        self.wall_ns: Callable[[], int] = time.time_ns
         self.working: AbstractContextManager[None] = HeartbeatThread(lifeline)
         self.beat: Callable[[float], None] = lifeline.beat
         self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
@@ -19,7 +19,7 @@ from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.named import NamedKeyspaces
-from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.capabilities import VALUE_POINTERS, release_of
 from kvorum.node.check import has_put
@@ -48,6 +48,9 @@ from kvorum.pb.rpc_pb2 import (
     MemberListResponse,
     TxnRequest,
 )
+
+if TYPE_CHECKING:
+    from kvorum.node.apply.v2.machine import V2Machine
 
 COMPACT: Final = int(Op.COMPACT)
 NORMAL: Final = int(EntryType.NORMAL)
@@ -130,6 +133,10 @@ class StateMachine(KeyspaceMachine):
         self.apart = apart
         self._fronts = tuple(fronts)
         self.named = NamedKeyspaces(self, self)
+        self.v2: V2Machine | None = None
+        """None until the store has v2 data or a client asks for some."""
+        if store.database.format >= V2_FORMAT:
+            self.load_v2()
         self._handlers = self._make_handlers(
             {
                 Op.PUBLISH: self._publish,
@@ -137,6 +144,7 @@ class StateMachine(KeyspaceMachine):
                 Op.DOWNGRADE: self._downgrade,
                 Op.RETIRE_ALL: self._retire_all,
                 Op.KEYSPACE_CREATE: self.named.create,
+                Op.V2_WRITE: self._v2_write,
             }
         )
         self._change_handlers: Handlers = {
@@ -279,6 +287,18 @@ class StateMachine(KeyspaceMachine):
         """See Cluster."""
         for front in self._fronts:
             self.replies.setdefault(front, []).append(REPLY.pack(USERS_SEQUENCE, len(notice), MORE) + notice)
+
+    def load_v2(self) -> V2Machine:
+        """Sets and returns `v2`."""
+        if self.v2 is None:
+            from kvorum.node.apply.v2.machine import V2Machine  # most members never need it
+
+            self.v2 = V2Machine(self.store, self.alarms)
+        return self.v2
+
+    def _v2_write(self, body: bytes) -> bytes:
+        self.need_format(V2_FORMAT)
+        return self.load_v2().write(body, self.applied_index + 1)
 
     def _retire_all(self, body: bytes) -> bytes:
         self.named.retire_all()

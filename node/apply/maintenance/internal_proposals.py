@@ -1,4 +1,4 @@
-"""Proposals that originate in apply: lease revocations and checkpoints, auto-compaction and the NOSPACE alarm.
+"""Proposals that originate in apply: lease revocations and checkpoints, auto-compaction, NOSPACE and v2 sweeps.
 
 This module does not retry. If a proposal is rejected or lost in a leader change, its source proposes it again.
 """
@@ -6,6 +6,7 @@ This module does not retry. If a proposal is rejected or lost in a leader change
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 from typing import Final
 
 from kvorum.node.apply.machine.lessor import Lessor
@@ -23,6 +24,9 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.telemetry.log import Logger
 
 FIRST_SEQUENCE: Final = 1
+
+SWEEP_TIMEOUT_S: Final = 1.0
+"""A repeated sweep is harmless, whereas a lost one delays expiry."""
 
 
 class InternalProposals:
@@ -52,6 +56,7 @@ class InternalProposals:
         self._next_sequence = FIRST_SEQUENCE
         self._alarms: dict[tuple[bytes, int], tuple[int, float]] = {}  # (address, member) -> (sequence, deadline)
         self._compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
+        self._sweep = (0, -inf)  # sequence, deadline
 
     def expire(self, lessor: Lessor, now: float, address: bytes = b"") -> int:
         """Proposes a keyspace's revocations and checkpoints that are due. Returns the number of revocations."""
@@ -86,6 +91,11 @@ class InternalProposals:
             now + self._timeout_s,
         )
 
+    def sweep_v2(self, body: bytes, now: float) -> None:
+        """Proposes a sweep of the v2 tree, unless one is in flight."""
+        if now >= self._sweep[1]:
+            self._sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
+
     def compact_keyspace(self, address: bytes, revision: int) -> None:
         """Proposes a named keyspace's auto-compaction."""
         self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
@@ -105,6 +115,8 @@ class InternalProposals:
         """Handles responses from apply itself, or rejections from raft when the WAL's disk is full."""
         for reply in packed:
             sequence, _, code = REPLY.unpack_from(reply)
+            if sequence == self._sweep[0] and not code:  # after a rejection, the timeout paces the retries
+                self._sweep = (0, -inf)
             if self._alarms:
                 self._alarms = {key: sent for key, sent in self._alarms.items() if sent[0] != sequence}
             asked = self._compactions.pop(sequence, None)

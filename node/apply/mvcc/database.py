@@ -42,9 +42,11 @@ USERS_FORMAT: Final = 2
 POINTERS_FORMAT: Final = 3
 CATALOG_FORMAT: Final = 4
 KEYSPACES_FORMAT: Final = 5
-FORMAT: Final = KEYSPACES_FORMAT
+V2_FORMAT: Final = 6
+FORMAT: Final = V2_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
-once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces.
+once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
+tree.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.

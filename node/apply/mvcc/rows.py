@@ -23,10 +23,13 @@ HISTORY: Final = b"k"
 CURRENT: Final = b"c"
 VERSIONS: Final = b"v"
 META: Final = b"m"
+V2: Final = b"2"
+"""The v2 tree, which is outside MVCC: see `node/apply/v2/rows.py`."""
 
 HISTORY_END: Final = b"l"
 CURRENT_END: Final = b"d"
 VERSIONS_END: Final = b"w"
+V2_END: Final = b"3"
 
 CURSOR: Final = META + b"cursor"
 LIVE_BYTES: Final = META + b"live-bytes"

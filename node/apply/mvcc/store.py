@@ -88,6 +88,9 @@ class Store:
     Requests must be validated (`kvorum.node.check`). Any remaining failure raises `ApiError` before the first write.
     """
 
+    v2_bytes = 0
+    """The size of the v2 tree, which shares the default keyspace's quota."""
+
     def __init__(
         self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int | CachePool = CACHE_BYTES
     ) -> None:
@@ -360,7 +363,7 @@ class Store:
         with its key and revision; the quota applies to it.
         """
         size_bytes = self.database.size_bytes
-        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
+        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes) + self.v2_bytes
         return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, kept_bytes)
 
     def close(self) -> None:

@@ -67,7 +67,7 @@ CLOCK_CHECK_MASK: Final = 15
 FORWARDED: Final = frozenset({Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE, Op.LEADER_BARRIER})
 """Operations that other members may forward to the leader."""
 
-CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE, Op.KEYSPACE_LIST})
+CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE, Op.KEYSPACE_LIST, Op.V2_READ})
 """Operations that a named keyspace does not have."""
 
 TXN_READ: Final = int(Op.TXN_READ)
@@ -315,7 +315,7 @@ class ReadDispatcher(SlicedReads):
                         )
                         if begun is None:
                             continue
-                        txns += 1
+                        txns += op == TXN_READ
                         reply = begun
             except (ApiError, ReadFailed) as error:
                 failed[op] = failed.get(op, 0) + 1
@@ -373,6 +373,12 @@ class ReadDispatcher(SlicedReads):
             case Op.TXN_READ:
                 self._metrics.read_txns += 1
                 return self._txn(ask)
+            case Op.V2_READ:
+                assert isinstance(front, int)
+                read = self._machine.load_v2().read(body, self._machine.applied_index, front, self._outbox)
+                if isinstance(read, bytes):
+                    return read
+                self._later(ask, read)
             case Op.LEASE_KEEP_ALIVE:
                 self.leases.keep_alive(ask, is_current=is_current)
             case Op.LEASE_TIME_TO_LIVE:

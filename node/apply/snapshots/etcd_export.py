@@ -4,6 +4,7 @@ It contains keys with their history, leases, users, roles, alarms and the compac
 versions, Raft index) is omitted so that a restored cluster does not inherit it.
 
 A cluster's file holds each named keyspace in two more buckets, which etcd ignores: its history, and all the rest.
+Another holds the v2 tree.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
 from kvorum.node.apply.machine.named import CREATED, LIVE, row_of, stored_ids
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
-from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, mark
+from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, mark
 from kvorum.node.backup.writer import Row, write_database
 from kvorum.node.datadir import FILE_MODE
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -42,6 +43,9 @@ CATALOG_CREATED: Final = b"created"
 CATALOG_ENTRY: Final = b"entry"
 CATALOG_IDS: Final = b"ids"
 """The bucket exists only with replication or named keyspaces. Its keys: see `named.py` and `catalog.py`."""
+
+V2_BUCKET: Final = b"kvorum_v2"
+"""The rows of the v2 tree, without their common prefix."""
 
 _REPLICA_TTL: Final = (60).to_bytes(8)
 """For a replica's leases, whose TTL is unknown: the file format requires one."""
@@ -103,6 +107,8 @@ def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
         history, rest = keyspace_buckets(keyspace_id)
         yield history, parts.pop(b"key")
         yield rest, sorted((name + b"\0" + key, value) for name, part in parts.items() for key, value in part)
+    if database.format >= V2_FORMAT:
+        yield V2_BUCKET, ((row[len(V2) :], value) for row, value in database.committed(V2, V2_END))
 
 
 def _etcd_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:

@@ -46,8 +46,10 @@ from kvorum.node.apply.snapshots.etcd_export import (
     CATALOG_IDS,
     FINISHED,
     SCHEDULED,
+    V2_BUCKET,
     keyspace_buckets,
 )
+from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.node.backup.page import Damaged
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -85,8 +87,8 @@ class _KeyspaceBuckets:
 class EtcdImport:
     """An import of `file` into the empty `database`.
 
-    `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases, alarms
-    and named keyspaces.
+    `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases, alarms,
+    named keyspaces and v2 tree.
     """
 
     def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0) -> None:
@@ -107,6 +109,8 @@ class EtcdImport:
         database.need_format(POINTERS_FORMAT)
         if CATALOG_CREATED in self._catalog and not self._replica_cluster:
             self._import_named()
+        if not self._replica_cluster:
+            restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
         self._import(bump_revision, own_rows, cursor)
         database.flush()
         return self._revision

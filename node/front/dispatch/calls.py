@@ -39,6 +39,7 @@ from kvorum.node.links.requests import (
     URGENT,
     USER,
     USERS_SEQUENCE,
+    V2_EVENTS_SEQUENCE,
     AuthMethod,
     Op,
     pack_batch,
@@ -66,7 +67,7 @@ BATCH_BYTES: Final = 1 << 20
 
 UNTIMED: Final = frozenset(
     {
-        *(Op.RANGE, Op.RANGE_STREAM, Op.DEFRAGMENT, Op.HASH, Op.HASH_KV),
+        *(Op.RANGE, Op.RANGE_STREAM, Op.DEFRAGMENT, Op.HASH, Op.HASH_KV, Op.V2_READ),
         *(Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE),
         Op.MOVE_LEADER,
     }
@@ -142,6 +143,7 @@ class PendingCalls:
         """Called when `rejection` has changed."""
         self.on_keyspace: Callable[[bytes], None] = lambda _notice: None
         """Receives the ACCESS and ADDRESS of a named keyspace."""
+        self.on_v2_event: Callable[[bytes], None] = lambda _event: None
         self._auth_reported = False
         self.leader_reads = LeaseForwarder(
             self,
@@ -389,6 +391,8 @@ class PendingCalls:
                 elif sequence == USERS_SEQUENCE:
                     self._auth_reported = True
                     self._set_access(*ACCESS.unpack(body))
+                elif sequence == V2_EVENTS_SEQUENCE:
+                    self.on_v2_event(body)
                 elif call is not None and not body:  # applied; the response may take long (C7)
                     waiting[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:

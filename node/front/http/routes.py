@@ -190,8 +190,14 @@ class ClientHttp:
     """The HTTP router of a client listener. --enable-grpc-gateway=false disables /v3 (J20) and so the console."""
 
     def __init__(
-        self, access: Access, pages: HttpRoutes, gateway: JsonGateway | None, console: Console | None = None
+        self,
+        access: Access,
+        pages: HttpRoutes,
+        gateway: JsonGateway | None,
+        console: Console | None = None,
+        v2: Callable[[Request], None] | None = None,
     ) -> None:
+        self._v2 = v2
         self._access = access
         self._pages = pages
         self._gateway = gateway
@@ -203,6 +209,9 @@ class ClientHttp:
     def handle(self, exchange: Exchange) -> None:
         """Serves one request."""
         request = self._access.admit(exchange)
+        if request is not None and self._v2 is not None and request.path.startswith("/v2/"):
+            self._v2(request)
+            return
         if request is None or redirected(request, self._subtrees):
             return
         if self._gateway is not None and request.path.startswith((PREFIX, BETA_PREFIX)):

@@ -1,0 +1,96 @@
+"""Lists a v2 directory in slices, from one view of the database."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.iterators import Seeker, overlay
+from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.v2 import render
+from kvorum.node.apply.v2.rows import NAME_AT, NODES, Node, children_of, unpack_node
+from kvorum.node.links.v2 import RECURSIVE, Request
+
+SLICE_BYTES: Final = 1 << 20
+ROWS_PER_NODE: Final = 3
+"""A node takes about as long as this many rows of a range."""
+
+_HIDDEN: Final = ord("_")
+
+
+class Listing(SlicedRead):
+    """The reply to a GET of a directory: `head`, then the JSON. Children are in byte order, without hidden ones.
+
+    Unless it `is_sliced`, nothing may be written before its last step.
+    """
+
+    def __init__(self, database: Database, head: bytes, request: Request, node: Node, *, is_sliced: bool) -> None:
+        self._pieces = [head + b'{"action":"get","node":']
+        self._size_bytes = 0
+        self._parts = _Walk(database, request, is_sliced).directory(request.path, node)
+
+    @property
+    def expected_bytes(self) -> int:
+        return self._size_bytes
+
+    def step(self, rows: int) -> bytes | None:
+        pieces = self.pieces(rows)
+        return None if pieces is None else b"".join(pieces)
+
+    def pieces(self, rows: int) -> list[bytes] | None:
+        parts: list[bytes] = []
+        count, until_bytes = 1 + rows // ROWS_PER_NODE, self._size_bytes + SLICE_BYTES
+        for part in islice(self._parts, count):
+            parts.append(part)
+            self._size_bytes += len(part)
+            if self._size_bytes >= until_bytes:
+                break
+        self._pieces.append(b"".join(parts))
+        return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < until_bytes else None
+
+
+class _Walk:
+    """Each iterator has a view of its own, so the levels of a sliced walk share one. Others use bounded iterators,
+    which do not run into the tombstones of the next directory."""
+
+    def __init__(self, database: Database, request: Request, is_sliced: bool) -> None:
+        self._database = database
+        self._recursive = bool(request.flags & RECURSIVE)
+        self._seeker = database.seeker() if is_sliced and self._recursive else None
+        self._uncommitted = sorted(item for item in database.pending.items() if item[0].startswith(NODES))
+        self._now_ns = request.now_ns
+        self._seeks = 0
+
+    def directory(self, path: bytes, node: Node) -> Iterator[bytes]:
+        """Yields at least once per node."""
+        yield render.opening(path, node, self._now_ns)
+        prefix = children_of(node.directory)
+        end = children_of(node.directory + 1)
+        first, after = (bisect_left(self._uncommitted, (row,)) for row in (prefix, end))
+        committed = self._database.committed(prefix, end) if self._seeker is None else self._seek(self._seeker, prefix)
+        separator = b',"nodes":['
+        for row, data in overlay(committed, self._uncommitted[first:after]):
+            if row[NAME_AT] == _HIDDEN:
+                yield b""
+                continue
+            child_path, child = b"%b/%b" % (path, row[NAME_AT:]), unpack_node(data)
+            if child.directory and self._recursive:
+                yield separator
+                yield from self.directory(child_path, child)
+            else:
+                yield separator + render.whole(child_path, child, self._now_ns)
+            separator = b","
+        yield (b"]" if separator == b"," else b"") + render.closing(node)
+
+    def _seek(self, seeker: Seeker, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        seeker.seek(prefix)
+        self._seeks = seeks = self._seeks + 1
+        while seeker.valid() and (row := seeker.key()).startswith(prefix):
+            yield row, seeker.value()
+            if self._seeks != seeks:  # a subdirectory has moved the iterator
+                seeker.seek(row)
+                seeks = self._seeks
+            seeker.next()

@@ -1,0 +1,180 @@
+"""Authorizes and executes v2 requests, and passes the events to the fronts that have had a watch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvorum.errors import ApiError
+from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.outbox import Outbox
+from kvorum.node.apply.v2 import render, rows
+from kvorum.node.apply.v2.accounts import READ, WRITE, Accounts, Unverified
+from kvorum.node.apply.v2.listing import Listing
+from kvorum.node.apply.v2.tree import NAMES, Tree
+from kvorum.node.links import v2
+from kvorum.node.links.requests import V2_EVENTS_SEQUENCE
+from kvorum.node.links.v2 import RECURSIVE, REPLY, Action, HttpError, KeysError, Request
+
+SMALL_ROWS: Final = 1000
+"""A listing of this size is served in one step."""
+
+_COUNTED: Final = {action: "sets" if name == b"set" else name.decode() for action, name in NAMES.items()}
+_REMOVALS: Final = (Action.DELETE, Action.COMPARE_AND_DELETE)
+
+
+class V2Machine:
+    """The v2 part of the state machine. Bodies and replies are those of `node/links/v2.py`."""
+
+    def __init__(self, store: Store, alarms: Alarms) -> None:
+        self._store = store
+        self._alarms = alarms
+        self.tree = Tree(store.database)
+        self._state = self.tree.state
+        self.accounts = Accounts(store.database, self._state)
+        self._gets = {"getsSuccess": 0, "getsFail": 0}
+        self._sent: dict[int, int] = {}  # by front: the index up to which it has the events
+        store.v2_bytes = self._state.size_bytes
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The counters of /v2/stats/store. Those of reads are this generation's."""
+        return self._gets | self._state.counts
+
+    def write(self, body: bytes, raft_index: int) -> bytes:
+        """Executes a logged request. Raises ApiError under an alarm."""
+        request, caller = v2.unpack_request(body)
+        try:
+            status, json = self._write(request, caller)
+        except (KeysError, HttpError, Unverified) as error:
+            return self._failure(error, raft_index)
+        finally:
+            self._store.database.pending[rows.STATE] = self._state.pack()
+            self._store.v2_bytes = self._state.size_bytes
+        return REPLY.pack(status, self._state.index, raft_index) + json
+
+    def _write(self, request: Request, caller: bytes) -> tuple[int, bytes]:
+        action = request.action
+        if action in _COUNTED:
+            self._authorize(request, caller, WRITE)
+            is_refresh = request.flags & v2.REFRESH and action not in (Action.CREATE, Action.CREATE_IN_ORDER)
+            self._check_alarms(grows=action not in _REMOVALS and not is_refresh)
+            try:
+                status, json = self.tree.write(request)
+            except KeysError:
+                self._state.counts[_COUNTED[action] + "Fail"] += 1
+                raise
+            self._state.counts[_COUNTED[action] + "Success"] += 1
+            if request.flags & v2.NO_VALUE and action not in _REMOVALS:
+                json = b'{"action":"%b"}\n' % NAMES[action]
+            return status, json
+        self._require_root(caller)
+        if action == Action.CHANGE_AUTH:
+            self._check_alarms(grows=False)  # as in v3; users and roles have a limit of their own
+            return self.accounts.change(request.path, request.value)
+        if action == Action.SWEEP:
+            self.tree.sweep(request.now_ns)
+        else:
+            assert action == Action.RAISE_INDEX, f"a v2 request has the action {action}, which this release lacks"
+            self._state.raise_index(request.number)
+        return 200, b""
+
+    def read(
+        self, body: bytes, raft_index: int, front: int, outbox: Outbox
+    ) -> bytes | Callable[[], bytes | SlicedRead]:
+        """The reply, or for a long listing a function that starts it."""
+        request, caller = v2.unpack_request(body)
+        try:
+            if request.action == Action.GET:
+                reply = self._get(request, caller, raft_index, is_sliced=False)
+                self._gets["getsSuccess"] += 1
+                if isinstance(reply, bytes):
+                    return reply
+                return reply.step(SMALL_ROWS) or (lambda: self._get_again(request, caller, raft_index))
+            if request.action == Action.WATCH:
+                status, json = self._watch(request, caller, front, outbox)
+            elif request.action == Action.COUNTS:
+                status, json = 200, v2.json_line(self.counts)
+            else:
+                if request.path != b"enable":
+                    self._require_root(caller)
+                status, json = 200, self.accounts.get(request.path) if request.action == Action.GET_AUTH else b""
+        except (KeysError, HttpError, Unverified) as error:
+            if request.action == Action.GET and isinstance(error, KeysError) and error.code != v2.UNAUTHORIZED:
+                self._gets["getsFail"] += 1
+            return self._failure(error, raft_index)
+        return REPLY.pack(status, self._state.index, raft_index) + json
+
+    def _get(self, request: Request, caller: bytes, raft_index: int, *, is_sliced: bool) -> bytes | SlicedRead:
+        self._authorize(request, caller, READ)
+        node = self.tree.find(request.path)[1]
+        head = REPLY.pack(200, self._state.index, raft_index)
+        if not node.directory:
+            return b'%b{"action":"get","node":%b}\n' % (head, render.whole(request.path, node, request.now_ns))
+        return Listing(self._store.database, head, request, node, is_sliced=is_sliced)
+
+    def _get_again(self, request: Request, caller: bytes, raft_index: int) -> bytes | SlicedRead:
+        """The tree and the permissions may have changed while the listing was queued."""
+        try:
+            return self._get(request, caller, raft_index, is_sliced=True)
+        except (KeysError, Unverified) as error:
+            return self._failure(error, raft_index)
+
+    def _failure(self, error: KeysError | HttpError | Unverified, raft_index: int) -> bytes:
+        if isinstance(error, Unverified):
+            return REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + error.password_hash
+        if isinstance(error, HttpError):
+            return REPLY.pack(error.status, 0, 0) + error.body
+        index = 0 if error.code == v2.UNAUTHORIZED else self._state.index
+        return REPLY.pack(error.status, index, raft_index) + error.body(index)
+
+    def sweep_request(self, now_ns: int) -> bytes | None:
+        """The body of a SWEEP for the leader to propose, if one is needed."""
+        is_due = self.tree.needs_sweep(now_ns)
+        return v2.pack_request(Request(Action.SWEEP, now_ns=now_ns), v2.MEMBER) if is_due else None
+
+    # checks
+
+    def _authorize(self, request: Request, caller: bytes, access: str) -> None:
+        if self.accounts.enabled:
+            key = request.path + b"/" if request.flags & v2.FINAL_SLASH else request.path
+            if not self.accounts.may(caller, access, key, recursive=bool(request.flags & RECURSIVE)):
+                raise KeysError(v2.UNAUTHORIZED, v2.NO_CREDENTIALS)
+
+    def _require_root(self, caller: bytes) -> None:
+        if not self.accounts.is_root(caller):
+            raise HttpError(401, v2.NO_CREDENTIALS)
+
+    def _check_alarms(self, *, grows: bool) -> None:
+        if (status := self._alarms.refusal(grows)) is not None:
+            raise ApiError(status)
+
+    # watches
+
+    def _watch(self, request: Request, caller: bytes, front: int, outbox: Outbox) -> tuple[int, bytes]:
+        self._authorize(request, caller, READ)
+        start, recursive = request.number or self._state.index + 1, bool(request.flags & RECURSIVE)
+        if (event := self.tree.window.first(request.path, start, recursive=recursive)) is not None:
+            return v2.FROM_HISTORY, event
+        self._sent.setdefault(front, self._state.index)
+        self._send_events(front, outbox)  # the reply must follow all earlier events
+        return v2.WAITING, bytes((self.tree.row_of(request.path) is not None,))
+
+    @property
+    def has_unsent_events(self) -> bool:
+        """Whether `send_events` has work."""
+        return bool(self._sent) and min(self._sent.values()) < self._state.index
+
+    def send_events(self, outbox: Outbox) -> None:
+        """Call it only when all executed entries are durable. A front without credit catches up from the window."""
+        for front, index in self._sent.items():
+            if index < self._state.index and outbox.open(front):
+                self._send_events(front, outbox)
+
+    def _send_events(self, front: int, outbox: Outbox) -> None:
+        window, start = self.tree.window, self._sent[front] + 1
+        for event in window.events_from(start) if start >= window.oldest else (b"",):
+            outbox.part(front, V2_EVENTS_SEQUENCE, event)
+        self._sent[front] = self._state.index

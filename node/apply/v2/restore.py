@@ -1,0 +1,41 @@
+"""Restores the v2 tree from a snapshot file."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+
+from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
+from kvorum.node.apply.mvcc.rows import V2
+from kvorum.node.apply.v2.accounts import Accounts
+from kvorum.node.apply.v2.rows import NODES, STATE, unpack_node
+from kvorum.node.apply.v2.tree import Tree
+from kvorum.node.backup.page import Damaged
+
+_BATCH_BYTES = 1 << 20
+
+
+def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: int) -> None:
+    """Writes a bucket's rows, and adds `bump` to the index, as to the v3 revision. Raises Damaged."""
+    batch, size_bytes = [], 0
+    try:
+        for key, value in rows:
+            database.need_format(V2_FORMAT)
+            row = V2 + key
+            if row.startswith(NODES):
+                unpack_node(value)
+            batch.append((row, value))
+            size_bytes += len(row) + len(value)
+            if size_bytes >= _BATCH_BYTES:
+                database.write_unbatched(batch)
+                batch, size_bytes = [], 0
+        if database.format >= V2_FORMAT:
+            database.write_unbatched(batch)
+            if database.get(STATE) is None:
+                raise Damaged("the v2 tree has no index")
+            state = Tree(database).state
+            Accounts(database, state)
+            state.raise_index(state.index + bump)
+            database.pending[STATE] = state.pack()
+    except (struct.error, ValueError) as error:
+        raise Damaged(f"the v2 tree cannot be read: {error}") from None

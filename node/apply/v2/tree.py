@@ -1,0 +1,246 @@
+"""The v2 key tree: a deterministic core whose writes join the database's pending batch.
+
+Time comes only from requests. A request raises KeysError only before its first write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.v2 import render, rows
+from kvorum.node.apply.v2.rows import DEADLINES, GARBAGE, NAME_AT, NODES, ROOT, Node, State, children_of, unpack_node
+from kvorum.node.apply.v2.window import Window
+from kvorum.node.links import v2
+from kvorum.node.links.v2 import DIR, OF_DIRECTORY, RECURSIVE, REFRESH, REMOVAL, Action, KeysError, Request
+
+# These limits decide what a logged SWEEP does, so a change needs a capability.
+SWEEP_COST: Final = 1 << 20
+ROW_COST: Final = 2048
+DIRECTORY_COST: Final = 8 * ROW_COST
+EXPIRY_COST: Final = 4 * ROW_COST
+"""A sweep takes about 2 ms. Each step is charged this much on top of the value that it reads."""
+
+NAMES: Final[dict[int, bytes]] = {
+    Action.SET: b"set",
+    Action.CREATE: b"create",
+    Action.CREATE_IN_ORDER: b"create",
+    Action.UPDATE: b"update",
+    Action.COMPARE_AND_SWAP: b"compareAndSwap",
+    Action.DELETE: b"delete",
+    Action.COMPARE_AND_DELETE: b"compareAndDelete",
+}
+
+_NEVER: Final = v2.MAX_DEADLINE_NS
+
+
+class Tree:
+    """The caller stores `state` after each change."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self.state = State.unpack(database.get(rows.STATE))
+        self.window = Window(database, self.state)
+        self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
+
+    def find(self, path: bytes) -> tuple[bytes, Node]:
+        """A node and its row. Raises KeysError."""
+        row, node, end = self._locate(path)
+        if node is None:
+            raise KeysError(v2.NOT_FOUND, path[:end])
+        return row, node
+
+    def row_of(self, path: bytes) -> bytes | None:
+        """The row of a node that exists."""
+        try:
+            return self.find(path)[0]
+        except KeysError:
+            return None
+
+    def _locate(self, path: bytes) -> tuple[bytes, Node | None, int]:
+        """The path's row, node and length, or the row and end of its first missing name. Raises KeysError."""
+        row, node, end = b"", ROOT, 0
+        for name in path.split(b"/")[1:]:
+            if not node.directory:
+                raise KeysError(v2.NOT_A_DIRECTORY, path[:end])
+            end += 1 + len(name)
+            row = children_of(node.directory) + name
+            data = self._database.get(row)
+            if data is None:
+                return row, None, end
+            node = unpack_node(data)
+        return row, node, end
+
+    # requests
+
+    def write(self, request: Request) -> tuple[int, bytes]:
+        """The HTTP status and body. Raises KeysError."""
+        action = request.action
+        if not request.path and action not in (Action.CREATE_IN_ORDER, Action.COMPARE_AND_DELETE):
+            raise KeysError(v2.ROOT_IS_READ_ONLY, "/")
+        if action <= Action.CREATE_IN_ORDER:
+            return self._create(request)
+        row, old = self.find(request.path)
+        if action in (Action.COMPARE_AND_SWAP, Action.COMPARE_AND_DELETE):
+            _compare(request, old)
+        if action <= Action.COMPARE_AND_SWAP:
+            return 200, self._update(request, row, old)
+        if old.directory and not request.flags & RECURSIVE:
+            if not request.flags & DIR:
+                raise KeysError(v2.NOT_A_FILE, request.path)
+            if next(self._database.scan(children_of(old.directory), children_of(old.directory + 1)), None):
+                raise KeysError(v2.NOT_EMPTY, request.path)
+        return 200, self._remove(NAMES[action], request.path, row, old, request.now_ns)
+
+    def _create(self, request: Request) -> tuple[int, bytes]:
+        action, path, flags, now_ns, deadline_ns, _, _, value = request
+        index = self.state.index + 1
+        if action == Action.CREATE_IN_ORDER:
+            path += b"/%020d" % index
+        row, old, end = self._locate(path)
+        is_refresh = action == Action.SET and bool(flags & REFRESH)
+        if old is None:
+            if is_refresh:
+                raise KeysError(v2.NOT_FOUND, path[:end])
+        elif action != Action.SET:
+            raise KeysError(v2.EXISTS, path)
+        elif old.directory:
+            raise KeysError(v2.NOT_A_FILE, path)
+        else:
+            self._delete_rows(row, old)
+            value = old.value if is_refresh else value
+        for name in path[end:].split(b"/")[1:]:
+            parent = Node(index, index, 0, self._new_directory(), 0, b"")
+            self._put_rows(row, parent, b"")
+            row = children_of(parent.directory) + name
+        directory = self._new_directory() if flags & DIR else 0
+        node = Node(index, index, deadline_ns, directory, len(path), b"" if directory else value)
+        self._put_rows(row, node, path)
+        json = _event(NAMES[action], render.whole(path, node, now_ns), old and render.whole(path, old, now_ns))
+        self._advance(None if is_refresh else 0, path, json)
+        return 201 if old is None else 200, json
+
+    def _update(self, request: Request, row: bytes, old: Node) -> bytes:
+        action, path, flags, now_ns, deadline_ns, _, _, value = request
+        if old.directory and value:
+            raise KeysError(v2.NOT_A_FILE, path)
+        value = old.value if flags & REFRESH else value
+        node = Node(old.created, self.state.index + 1, deadline_ns, old.directory, len(path), value)
+        self._delete_rows(row, old)
+        self._put_rows(row, node._replace(modified=old.modified) if old.directory else node, path)
+        json = _event(NAMES[action], render.whole(path, node, now_ns), render.whole(path, old, now_ns))
+        self._advance(None if flags & REFRESH else 0, path, json)
+        return json
+
+    def _remove(self, action: bytes, path: bytes, row: bytes, old: Node, now_ns: int) -> bytes:
+        self._discard(row, old)
+        json = _event(action, render.removed(path, old, self.state.index + 1), render.whole(path, old, now_ns))
+        self._advance(REMOVAL | OF_DIRECTORY if old.directory else REMOVAL, path, json)
+        return json
+
+    def _advance(self, event_flags: int | None, path: bytes, json: bytes) -> None:
+        self.state.index += 1
+        if event_flags is not None:
+            self.window.add(event_flags, path, json)
+
+    # rows
+
+    def _new_directory(self) -> int:
+        self.state.last_directory += 1
+        return self.state.last_directory
+
+    def _put_rows(self, row: bytes, node: Node, path: bytes) -> None:
+        self._database.pending[row] = rows.pack_node(node)
+        self.state.size_bytes += rows.size_of(row, node)
+        if node.deadline_ns:
+            self._database.pending[rows.deadline_row(row, node)] = path
+            self._no_deadline_before_ns = min(self._no_deadline_before_ns, node.deadline_ns)
+
+    def _delete_rows(self, row: bytes, node: Node) -> None:
+        self._database.pending[row] = None
+        self.state.size_bytes -= rows.size_of(row, node)
+        if node.deadline_ns:
+            self._database.pending[rows.deadline_row(row, node)] = None
+
+    def _discard(self, row: bytes, node: Node) -> None:
+        """Deletes a node, and leaves its children to `sweep`."""
+        self._delete_rows(row, node)
+        if node.directory:
+            self._database.pending[GARBAGE + self.state.garbage_tail.to_bytes(8)] = children_of(node.directory)
+            self.state.garbage_tail += 1
+
+    # sweeps
+
+    def needs_sweep(self, now_ns: int) -> bool:
+        """Whether a node is due, or a removed directory has rows left."""
+        if self.state.garbage_head < self.state.garbage_tail:
+            return True
+        if now_ns >= self._no_deadline_before_ns:
+            first = next(self._deadlines(), None)
+            self._no_deadline_before_ns = _NEVER if first is None else _deadline_of(first[0])
+        return now_ns >= self._no_deadline_before_ns
+
+    def sweep(self, now_ns: int) -> None:
+        """Expires the nodes that are due, earliest first, and then deletes garbage, up to SWEEP_COST."""
+        left = self._expire(now_ns, SWEEP_COST)
+        while left > 0 and self.state.garbage_head < self.state.garbage_tail:
+            left = self._collect(left - DIRECTORY_COST)
+
+    def _deadlines(self) -> Iterator[tuple[bytes, bytes]]:
+        return self._database.scan(DEADLINES + self._no_deadline_before_ns.to_bytes(8), rows.end_of(DEADLINES))
+
+    def _expire(self, now_ns: int, left: int) -> int:
+        for deadline_row, path in self._deadlines():
+            self._no_deadline_before_ns = _deadline_of(deadline_row)
+            if left <= 0 or now_ns < self._no_deadline_before_ns:
+                return left
+            left -= EXPIRY_COST
+            row = NODES + deadline_row[NAME_AT:]
+            if self.row_of(path) == row:
+                node = self.find(path)[1]
+                left -= len(node.value)
+                self._remove(b"expire", path, row, node, now_ns)
+                self.state.counts["expireCount"] += 1
+            else:  # it is below a removed directory
+                self._database.pending[deadline_row] = None
+        self._no_deadline_before_ns = _NEVER
+        return left
+
+    def _collect(self, left: int) -> int:
+        """Deletes children of the first removed directory."""
+        queue_row = GARBAGE + self.state.garbage_head.to_bytes(8)
+        start = self._database.get(queue_row)
+        if start is None:
+            raise self._database.missing(queue_row)
+        for row, data in self._database.scan(start, children_of(int.from_bytes(start[len(NODES) : NAME_AT]) + 1)):
+            if left <= 0:
+                self._database.pending[queue_row] = row
+                return left
+            left -= ROW_COST + len(data)
+            self._discard(row, unpack_node(data))
+        self._database.pending[queue_row] = None
+        self.state.garbage_head += 1
+        return left
+
+
+def _compare(request: Request, node: Node) -> None:
+    if node.directory:
+        raise KeysError(v2.NOT_A_FILE, request.path)
+    failed = []
+    if request.previous and request.previous != node.value:
+        failed.append(b"[%b != %b]" % (request.previous, node.value))
+    if request.number and request.number != node.modified:
+        failed.append(b"[%d != %d]" % (request.number, node.modified))
+    if failed:
+        raise KeysError(v2.COMPARE_FAILED, b" ".join(failed))
+
+
+def _event(action: bytes, node: bytes, previous: bytes | None) -> bytes:
+    if previous is None:
+        return b'{"action":"%b","node":%b}\n' % (action, node)
+    return b'{"action":"%b","node":%b,"prevNode":%b}\n' % (action, node, previous)
+
+
+def _deadline_of(row: bytes) -> int:
+    return int.from_bytes(row[len(DEADLINES) : NAME_AT])

@@ -1,0 +1,86 @@
+"""The v2 tree's recent events. Their JSON stays on disk; memory holds what a watch is matched against."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.v2.rows import EVENTS, State, end_of
+from kvorum.node.links.v2 import EVENT, INDEX_CLEARED, OF_DIRECTORY, REMOVAL, KeysError, reaches
+
+# These limits decide which rows are stored, so a change needs a capability.
+WINDOW_INDEXES: Final = 1000
+WINDOW_BYTES: Final = 64 << 20
+"""The window does not count toward the quota, or deleting keys would free nothing. So its size has a limit."""
+
+
+class _Entry(NamedTuple):
+    number: int
+    flags: int
+    path: bytes
+    size_bytes: int
+
+
+class Window:
+    """The events of the last WINDOW_INDEXES indexes. A refresh takes an index, but has no event."""
+
+    def __init__(self, database: Database, state: State) -> None:
+        self._database = database
+        self._state = state
+        self._entries = deque(sorted(_entry(event) for _, event in database.scan(EVENTS, end_of(EVENTS))))
+        self._size_bytes = sum(entry.size_bytes for entry in self._entries)
+
+    @property
+    def oldest(self) -> int:
+        """The lowest index that a watch can start from."""
+        return max(self._state.window_floor, self._state.index - WINDOW_INDEXES + 1)
+
+    def add(self, flags: int, path: bytes, json: bytes) -> None:
+        """Records the event of the current index."""
+        index = self._state.index
+        event = EVENT.pack(index, flags, len(path)) + path + json
+        self._size_bytes += len(event)
+        entries, oldest = self._entries, self.oldest
+        while entries and (entries[0].number < oldest or self._size_bytes > WINDOW_BYTES):
+            dropped = entries.popleft()
+            self._size_bytes -= dropped.size_bytes
+            self._database.pending[_row(dropped.number)] = None
+            self._state.window_floor = max(self._state.window_floor, dropped.number + 1)
+        entries.append(_Entry(index, flags, path, len(event)))
+        self._database.pending[_row(index)] = event
+
+    def first(self, watched: bytes, start: int, *, recursive: bool) -> bytes | None:
+        """The first event for a watch from this index on. Raises KeysError."""
+        if start < self.oldest:
+            raise KeysError(INDEX_CLEARED, f"the requested history has been cleared [{self.oldest}/{start}]")
+        for entry in self._entries_from(start):
+            removes_parent = entry.flags == REMOVAL | OF_DIRECTORY and watched.startswith(entry.path + b"/")
+            if removes_parent or reaches(watched, entry.path, recursive=recursive):
+                return self._load(entry)
+        return None
+
+    def events_from(self, start: int) -> Iterator[bytes]:
+        """All events from this index on."""
+        return map(self._load, self._entries_from(start))
+
+    def _entries_from(self, start: int) -> Iterator[_Entry]:
+        return reversed(list(takewhile(lambda entry: entry.number >= start, reversed(self._entries))))
+
+    def _load(self, entry: _Entry) -> bytes:
+        row = _row(entry.number)
+        if (event := self._database.get(row)) is None:
+            raise self._database.missing(row)
+        return event
+
+
+def _row(index: int) -> bytes:
+    """Reusing rows lets RocksDB drop most events in its memtable."""
+    return EVENTS + (index % WINDOW_INDEXES).to_bytes(2)
+
+
+def _entry(event: bytes) -> _Entry:
+    index, flags, path_bytes = EVENT.unpack_from(event)
+    return _Entry(index, flags, event[EVENT.size : EVENT.size + path_bytes], len(event))

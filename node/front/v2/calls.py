@@ -1,0 +1,127 @@
+"""Sends v2 requests to apply on behalf of a caller, and checks the caller's password when apply asks for that."""
+
+from __future__ import annotations
+
+import binascii
+import os
+from collections.abc import Callable
+from functools import partial
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from kvorum.errors import Status
+from kvorum.node.front.auth.passwords import PasswordQueue
+from kvorum.node.front.member import Member
+from kvorum.node.links import v2
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, Op
+from kvorum.node.links.v2 import REPLY, Action, KeysError, Request, pack_request
+from kvorum.wire.exchange import Exchange
+
+MAX_VERIFIED: Final = 10_000
+"""The size of the cache of verified passwords."""
+
+_FIRST_READ: Final = int(Action.GET)
+
+
+class Credentials(NamedTuple):
+    """`caller` is that of `pack_request`. With Basic authentication, `key` is its entry in the cache."""
+
+    caller: bytes
+    key: bytes = b""
+    password: bytes = b""
+
+
+GUEST: Final = Credentials(v2.GUEST)
+MEMBER: Final = Credentials(v2.MEMBER)
+
+Done = Callable[[int, int, int, bytes], None]
+"""Takes the fields of a REPLY, and its body."""
+
+
+def failure(error: KeysError) -> tuple[int, int, int, bytes]:
+    """The arguments of `Done` for an error of the front."""
+    return error.status, 0, 0, error.body(0)
+
+
+class V2Calls:
+    """Basic authentication comes with every request, and bcrypt takes 50 ms. So the front remembers which hash a
+    password has matched, and apply checks that this is still the user's."""
+
+    def __init__(self, member: Member, passwords: PasswordQueue) -> None:
+        self.member = member
+        self.passwords = passwords
+        self._verified: dict[bytes, bytes] = {}
+        self._secret = os.urandom(16)
+
+    def credentials(self, exchange: Exchange) -> Credentials:
+        """The credentials of an HTTP request. A malformed header names a user that cannot exist."""
+        for name, value in exchange.headers:
+            if name == b"authorization" and value:
+                key = blake2b(value, key=self._secret, digest_size=16).digest()
+                user, password = _basic(value)
+                return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password)
+        if self.member.knows_certificates and (common_name := exchange.peer_common_name):
+            user = common_name.encode()
+            return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
+        return GUEST
+
+    def send(self, request: Request, credentials: Credentials, done: Done, *, quorum: bool = False) -> None:
+        """Calls `done` once. A failure of the cluster arrives as error 300."""
+        sink, body = _Call(self, request, credentials, done, quorum), pack_request(request, credentials.caller)
+        if request.action < _FIRST_READ:
+            self.member.calls.propose(sink, 0, Op.V2_WRITE, body)
+        else:
+            flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
+            self.member.calls.read(sink, 0, Op.V2_READ, body, flags)
+
+    def remember(self, credentials: Credentials, password_hash: bytes) -> Credentials:
+        """The credentials after their password has matched this hash."""
+        if len(self._verified) >= MAX_VERIFIED:
+            del self._verified[next(iter(self._verified))]
+        proof = self._verified[credentials.key] = v2.proof(password_hash)
+        return credentials._replace(caller=v2.PASSWORD + proof + credentials.caller[1 + len(proof) :])
+
+
+class _Call:
+    """The Sink of one attempt."""
+
+    __slots__ = ("_calls", "_credentials", "_done", "_quorum", "_request")
+
+    def __init__(self, calls: V2Calls, request: Request, credentials: Credentials, done: Done, quorum: bool) -> None:
+        self._calls = calls
+        self._request = request
+        self._credentials = credentials
+        self._done = done
+        self._quorum = quorum
+
+    def reply(self, _token: int, message: bytes) -> None:
+        status, index, raft_index = REPLY.unpack_from(message)
+        body = message[REPLY.size :]
+        if status == v2.CHECK_PASSWORD:
+            self._calls.passwords.check(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
+        else:
+            self._done(status, index, raft_index, body)
+
+    def fail(self, _token: int, _code: int, text: str) -> None:
+        self._done(*failure(KeysError(v2.INTERNAL, text)))
+
+    def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:
+        if isinstance(result, Status):
+            self.fail(0, *result)
+        elif result:
+            credentials = self._calls.remember(self._credentials, password_hash)
+            self._calls.send(self._request, credentials, self._done, quorum=self._quorum)
+        elif self._request.action in (Action.RAISE_INDEX, Action.CHANGE_AUTH, Action.GET_AUTH, Action.IS_ROOT):
+            self._done(401, 0, 0, v2.HttpError(401, v2.NO_CREDENTIALS).body)
+        else:
+            self._done(*failure(KeysError(v2.UNAUTHORIZED, v2.NO_CREDENTIALS)))
+
+
+def _basic(header: bytes) -> tuple[bytes, bytes]:
+    """The user and password, or empty ones."""
+    scheme, _, encoded = header.partition(b" ")
+    try:
+        user, colon, password = binascii.a2b_base64(encoded, strict_mode=True).partition(b":")
+    except binascii.Error:
+        return b"", b""
+    return (user, password) if colon and scheme.lower() == b"basic" and len(user) <= MAX_NAME_BYTES else (b"", b"")

@@ -1,0 +1,104 @@
+"""Routes the requests below /v2, and serves /v2/keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+from urllib.parse import quote
+
+from kvorum.net.http_paths import MOVED_PERMANENTLY, redirect
+from kvorum.node.front.auth.passwords import PasswordQueue
+from kvorum.node.front.member import Member
+from kvorum.node.front.v2 import forms
+from kvorum.node.front.v2.auth import AuthRoutes
+from kvorum.node.front.v2.calls import V2Calls, failure
+from kvorum.node.front.v2.exchanges import Responder, read_body
+from kvorum.node.front.v2.watches import Watches
+from kvorum.node.links import v2
+from kvorum.node.links.v2 import Action, KeysError
+from kvorum.wire.exchange import Request
+
+KEYS: Final = b"/v2/keys"
+AUTH: Final = b"/v2/auth/"
+INDEX: Final = b"/v2/kvorum/index"
+
+FORM: Final = "application/x-www-form-urlencoded"
+
+BODY_FACTOR: Final = 6
+"""A form may be this many times --max-request-bytes: it holds a value and a previous one, and an escape has 3 bytes."""
+
+
+class V2Routes:
+    """The v2 API of one front. `now_ns` is the wall clock."""
+
+    def __init__(self, member: Member, passwords: PasswordQueue, now_ns: Callable[[], int]) -> None:
+        self._now_ns = now_ns
+        self._max_value_bytes = member.limits.max_request_bytes
+        self._calls = V2Calls(member, passwords)
+        self._responder = Responder(member)
+        self._auth = AuthRoutes(self._calls, self._responder)
+        self.watches = Watches(self._calls, self._responder)
+
+    def serve(self, http: Request) -> None:
+        """Serves a request whose path starts with /v2/."""
+        path, query = forms.decode_path(http.raw_path), http.raw_query.encode("latin-1")
+        if path is None:
+            http.text(400, "400 Bad Request")
+        elif (b"//" in path or b"/." in path) and _redirected(http, path):
+            return
+        elif path.startswith(KEYS) and path[len(KEYS) : len(KEYS) + 1] in (b"", b"/"):
+            if http.only("HEAD", "GET", "PUT", "POST", "DELETE"):
+                self._with_form(http, query, partial(self._keys, http, path[len(KEYS) :]))
+        elif path.startswith(AUTH):
+            self._auth.serve(http, path[len(AUTH) :])
+        elif path == INDEX:
+            if http.only("PUT"):
+                self._with_form(http, query, partial(self._raise_index, http))
+        else:
+            http.not_found()
+
+    def _with_form(self, http: Request, query: bytes, then: Callable[[forms.Form], None]) -> None:
+        """`then` may raise KeysError."""
+        if http.method in ("PUT", "POST") and _is_form(http.header(b"content-type")):
+            read_body(http.exchange, BODY_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then))
+        else:
+            self._on_body(http, query, then, b"")
+
+    def _on_body(self, http: Request, query: bytes, then: Callable[[forms.Form], None], body: bytes | None) -> None:
+        try:
+            if body is None:
+                raise KeysError(v2.INVALID_FORM, "http: POST too large")
+            form = forms.parse_form(body)
+            then(forms.parse_form(query) | form if query else form)
+        except KeysError as error:
+            self._responder.keys(http, *failure(error))
+
+    def _keys(self, http: Request, key: bytes, form: forms.Form) -> None:
+        request, options = forms.keys_request(http.method, key, form, self._now_ns(), self._max_value_bytes)
+        credentials = self._calls.credentials(http.exchange)
+        if request.action == Action.WATCH:
+            self.watches.open(http, request, credentials, stream=options == forms.STREAM)
+        else:
+            self._calls.send(request, credentials, partial(self._responder.keys, http), quorum=options == forms.QUORUM)
+
+    def _raise_index(self, http: Request, form: forms.Form) -> None:
+        """For `kvorumctl migrate`: new in-order keys must sort after the copied ones."""
+        index = forms.number(form, b"value", v2.INVALID_INDEX)
+        if not 0 < index <= v2.MAX_INDEX:
+            raise KeysError(v2.INVALID_INDEX, f'"value" must be from 1 to {v2.MAX_INDEX}')
+        request, credentials = v2.Request(Action.RAISE_INDEX, number=index), self._calls.credentials(http.exchange)
+        self._calls.send(request, credentials, partial(self._responder.keys, http))
+
+
+def _is_form(content_type: str | None) -> bool:
+    return content_type is not None and content_type.partition(";")[0].strip().lower() == FORM
+
+
+def _redirected(http: Request, path: bytes) -> bool:
+    """Unlike the other routes, these are cleaned after decoding."""
+    target = quote(path, safe="/:@&=+$,;") + (f"?{http.raw_query}" if http.raw_query else "")
+    reply = redirect(http.method, target, status=MOVED_PERMANENTLY)
+    if reply is not None:
+        http.respond(*reply)
+    return reply is not None

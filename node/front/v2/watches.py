@@ -1,0 +1,182 @@
+"""The waiting v2 watches of one front. Apply sends each event once, and they are matched here.
+
+A watch has no queue. One that cannot take an event leaves the table, and later resumes from apply's event window.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from sortedcontainers import SortedDict
+
+from kvorum.errors import Status
+from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, failure
+from kvorum.node.front.v2.exchanges import PIECE_BYTES, Responder, write_paced
+from kvorum.node.links import v2
+from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError
+from kvorum.wire.exchange import Request
+
+MAX_WATCHES: Final = 50_000
+"""Per front process. Each needs a connection or an HTTP/2 stream, and about 1 KiB here."""
+
+
+@dataclass(slots=True)
+class _Watched:
+    """A watched path. Only if it exists do its watches get the removal of a directory above it."""
+
+    exists: bool = False
+    watches: dict[_Watch, None] = field(default_factory=dict)
+
+
+class Watches:
+    """The table of watches by path."""
+
+    def __init__(self, calls: V2Calls, responder: Responder) -> None:
+        self.calls = calls
+        self.responder = responder
+        self.count = 0
+        self.requests = 0
+        self._paths = SortedDict()
+
+    def open(self, http: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
+        """Serves a GET with `wait`."""
+        self.requests += 1
+        if self.count >= MAX_WATCHES:
+            error = KeysError(v2.INTERNAL, f"too many waiting watches: the limit is {MAX_WATCHES} per front process")
+            self.responder.keys(http, *failure(error))
+        else:
+            _Watch(self, http, request, stream).start(credentials)
+
+    def add(self, watch: _Watch, *, exists: bool) -> None:
+        """Passes all further events of its path to the watch."""
+        watched = self._paths.get(watch.path)
+        if watched is None:
+            watched = self._paths[watch.path] = _Watched()
+        watched.exists = exists
+        watched.watches[watch] = None
+
+    def discard(self, watch: _Watch) -> None:
+        """The inverse of `add`."""
+        if (watched := self._paths.get(watch.path)) is not None:
+            watched.watches.pop(watch, None)
+            if not watched.watches:
+                del self._paths[watch.path]
+
+    def on_event(self, event: bytes) -> None:
+        """Takes an EVENT from apply."""
+        if not self._paths:
+            return
+        if not event:
+            for watch in [watch for watched in self._paths.values() for watch in watched.watches]:
+                watch.resume()
+            return
+        index, flags, path, json = _unpack(event)
+        reached: list[_Watch] = []
+        above = path
+        while True:
+            if (watched := self._paths.get(above)) is not None:
+                watched.exists = above != path or not flags & REMOVAL
+                if above == path:
+                    reached += watched.watches
+                elif v2.reaches(above, path, recursive=True):
+                    reached += [watch for watch in watched.watches if watch.recursive]
+            if not above:
+                break
+            above = above.rpartition(b"/")[0]
+        if flags == REMOVAL | OF_DIRECTORY:
+            for below in self._paths.irange(path + b"/", path + b"0", inclusive=(True, False)):
+                if self._paths[below].exists:
+                    self._paths[below].exists = False
+                    reached += self._paths[below].watches
+        for watch in reached:
+            watch.on_event(index, json)
+
+
+class _Watch:
+    """One HTTP request. See Stoppable."""
+
+    __slots__ = ("_http", "_is_started", "_next", "_request", "_stream", "_table", "path", "recursive")
+
+    def __init__(self, table: Watches, http: Request, request: v2.Request, stream: bool) -> None:
+        self._table = table
+        self._http = http
+        self._request = request
+        self._stream = stream
+        self._next = request.number
+        self._is_started = False
+        self.path = request.path
+        self.recursive = request.flags & v2.RECURSIVE
+
+    def start(self, credentials: Credentials) -> None:
+        self._table.count += 1
+        self._table.calls.member.streams[self] = None
+        self._http.exchange.on_disconnect = self._forget
+        self._table.calls.send(self._request, credentials, self._on_reply)
+
+    def resume(self) -> None:
+        """Continues from the window, as soon as the client has read the earlier events."""
+        self._table.discard(self)
+        exchange = self._http.exchange
+        if exchange.writable:
+            exchange.on_writable = None
+            self._table.calls.send(self._request._replace(number=self._next), MEMBER, self._on_reply)
+        elif not exchange.ended:
+            exchange.on_writable = self.resume
+
+    def _on_reply(self, status: int, index: int, raft_index: int, body: bytes) -> None:
+        exchange, responder = self._http.exchange, self._table.responder
+        if exchange.ended:
+            return
+        if status not in (v2.WAITING, v2.FROM_HISTORY):
+            self._forget()
+            if self._is_started:  # the client repeats its request, and then gets the error
+                exchange.finish()
+            else:
+                responder.keys(self._http, status, index, raft_index, body)
+            return
+        if not self._is_started:
+            self._is_started = True
+            exchange.start(200, responder.key_headers(self._http, 200, index, raft_index))
+        if status == v2.WAITING:
+            self._next = max(self._next, index + 1)
+            self._table.add(self, exists=bool(body[0]))
+        else:
+            event_index, _, _, json = _unpack(body)
+            self._send_unlisted(event_index, json)
+
+    def on_event(self, index: int, json: bytes) -> None:
+        if index < self._next:
+            return
+        exchange = self._http.exchange
+        if self._stream and len(json) <= PIECE_BYTES and exchange.writable:
+            self._next = index + 1
+            exchange.write(json)
+        else:
+            self._table.discard(self)
+            self._send_unlisted(index, json)
+
+    def _send_unlisted(self, index: int, json: bytes) -> None:
+        self._next = index + 1
+        write_paced(self._http.exchange, json, self.resume if self._stream else self._finish)
+
+    def stop(self, _status: Status) -> None:
+        """Clients repeat a watch after an empty body."""
+        if self._is_started:
+            self._finish()
+
+    def _finish(self) -> None:
+        self._forget()
+        self._http.exchange.finish()
+
+    def _forget(self) -> None:
+        streams = self._table.calls.member.streams
+        if self in streams:
+            del streams[self]
+            self._table.count -= 1
+            self._table.discard(self)
+
+
+def _unpack(event: bytes) -> tuple[int, int, bytes, bytes]:
+    index, flags, path_bytes = EVENT.unpack_from(event)
+    return index, flags, event[EVENT.size : EVENT.size + path_bytes], event[EVENT.size + path_bytes :]
