@@ -51,10 +51,29 @@ def state_of(
             **keyspace_metrics(keyspace),
             **figures.snapshot(store, machine, reads.read_index, quota_bytes),
             **times.snapshot(),
+            **(v2_metrics(machine.v2.counts if machine.v2 else {}) if child.config.enable_v2 else {}),
             "etcd_mvcc_db_open_read_transactions": reads.open_reads,
             "kvorum_store_failing": int(bool(health.damage or health.error)),
             "etcd_debugging_server_alarms": alarms.figure(active),
         },
+    }
+
+
+def v2_metrics(counts: dict[str, int]) -> MetricValues:
+    """The metrics for the counters of /v2/stats/store. A missing counter is 0."""
+    writes = {"set": "sets"} | {
+        one: one for one in ("create", "update", "delete", "compareAndSwap", "compareAndDelete")
+    }
+
+    def by_action(names: dict[str, str], ending: str) -> list[list[Any]]:
+        return [[[action], counts.get(name + ending, 0)] for action, name in names.items()]
+
+    return {
+        "etcd_debugging_store_reads_total": by_action({"get": "gets"}, "Success"),
+        "etcd_debugging_store_reads_failed_total": by_action({"get": "gets"}, "Fail"),
+        "etcd_debugging_store_writes_total": by_action(writes, "Success"),
+        "etcd_debugging_store_writes_failed_total": by_action(writes, "Fail"),
+        "etcd_debugging_store_expires_total": counts.get("expireCount", 0),
     }
 
 

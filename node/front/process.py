@@ -137,10 +137,11 @@ class FrontProcess:
         self.calls.on_state = self._on_state
         logins = Authenticator(self.calls, tokens, passwords)
         locks = LockService(member, self.watches, self._random_id)
+        cluster_methods = cluster.unary(member, max_learners=config.max_learners, unix_s=time.time)
         unary = {
             **kv.unary(member),
             **lease.unary(member, self._random_id, revokes_first=PRIORITY_REQUEST in config.feature_gates),
-            **cluster.unary(member, max_learners=config.max_learners, unix_s=time.time),
+            **cluster_methods,
             **maintenance.unary(member, self.states),
             **operator.unary(member),
             **auth.unary(member, passwords),
@@ -190,7 +191,7 @@ class FrontProcess:
         if config.enable_v2:
             from kvorum.node.front.v2.routes import V2Routes
 
-            self._v2 = V2Routes(member, passwords, time.time_ns)
+            self._v2 = V2Routes(config, member, passwords, cluster_methods, self.states, time.time_ns)
             self.calls.on_v2_event = self._v2.watches.on_event
         self._gateway = gateway = None
         if config.enable_grpc_gateway:
@@ -301,6 +302,8 @@ class FrontProcess:
                 self._leaders.voters = [one.ID for one in state.members if not one.isLearner]
                 self._announcement.on_members(state)
                 self._scopes.follow()
+                if self._v2 is not None:
+                    self._v2.members.removed = state.removed
                 if self._data_hashes is not None:
                     self._data_hashes.on_members(state)
             else:
@@ -498,6 +501,8 @@ class FrontProcess:
         }
         if self._handling_times is not None:
             figures |= self._handling_times.figures()
+        if self._v2 is not None:
+            figures |= self._v2.figures()
         routes: list[Mapping[str, Route]] = []
         for served in (server.routes.items() for server in self._servers.values()):
             routes.append({path: route for path, route in served if not path.startswith(ROUTES)})

@@ -231,6 +231,16 @@ _WATCH: Final = (
     _gauge("etcd_debugging_mvcc_watcher_total", "Active watchers."),
 )
 
+_V2: Final = (
+    _counter("etcd_debugging_store_reads_total", "Successful v2 reads at this member (--enable-v2).", "action"),
+    _counter("etcd_debugging_store_reads_failed_total", "Failed v2 reads at this member (--enable-v2).", "action"),
+    _counter("etcd_debugging_store_writes_total", "Successful v2 writes in the cluster (--enable-v2).", "action"),
+    _counter("etcd_debugging_store_writes_failed_total", "Failed v2 writes in the cluster (--enable-v2).", "action"),
+    _counter("etcd_debugging_store_expires_total", "Expired v2 keys and directories (--enable-v2)."),
+    _counter("etcd_debugging_store_watch_requests_total", "v2 watch requests at this member (--enable-v2)."),
+    _gauge("etcd_debugging_store_watchers", "Active v2 watches at this member (--enable-v2)."),
+)
+
 _METHOD_LABELS: Final = ("grpc_method", "grpc_service", "grpc_type")
 
 _FRONT: Final = (
@@ -317,7 +327,7 @@ REQUEST_TYPES: Final[dict[int, str]] = {
 
 SERIES: Final[dict[str, Series]] = {
     series.name: series
-    for series in sorted((*_RAFT, *_APPLY, *_WATCH, *_FRONT, *_MEMBER), key=lambda series: series.name)
+    for series in sorted((*_RAFT, *_APPLY, *_WATCH, *_V2, *_FRONT, *_MEMBER), key=lambda series: series.name)
 }
 """Every series by name, in the order they are published."""
 

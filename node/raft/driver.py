@@ -109,6 +109,7 @@ class Driver:
         call_soon: CallSoon = lambda callback: callback(),
         call_later: CallLater | None = None,
         is_cpu_short: Callable[[], bool] = lambda: False,
+        v2_report: Callable[[Sequence[int], float], dict[str, Any]] | None = None,
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -125,6 +126,7 @@ class Driver:
         self._restart = restart
         self._storage_error = storage_error
         self._call_soon = call_soon
+        self._v2_report = v2_report
         self._fronts = [Process.FRONT + i for i in range(config.front_workers)]
         self._request_timeout_s = config.request_timeout_s
         self._writer = LogWriter(log, disk, self._deliver, self._snapshot_recorded, now, logger)
@@ -590,6 +592,7 @@ class Driver:
         node = self._node
         term, commit = self.standing
         leader = node.lead if node is not None else NOBODY
+        peers = [member.ID for member in self.membership.members() if self._id != member.ID]
         return {
             "term": term,
             "leader": leader,
@@ -597,6 +600,7 @@ class Driver:
             "storage_error": self._storage_error(self._now()),
             "is_learner": self._members.is_learner,
             "connected_since": list(self._members.connected_since().items()),
+            **({"v2": self._v2_report(peers, self._leadership.leader_since)} if self._v2_report else {}),
             "metrics": {
                 **self._transport.figures(),
                 **self._writer.figures(),

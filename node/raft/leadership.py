@@ -58,6 +58,7 @@ class Leadership:
         self.granted = False
         """Apply holds the grant."""
         self.leaders_seen = 0
+        self.leader_since = 0.0
         self._near_until = 0.0
         self._outage_until: dict[int, float] = {}
 
@@ -140,6 +141,7 @@ class Leadership:
             self._logger.info(f"raft.node: {node.id:x} lost leader {before[1]:x} at term {node.term}")
         else:
             self.leaders_seen += 1
+            self.leader_since = self._now()
             self._logger.info(f"raft.node: {node.id:x} elected leader {lead:x} at term {node.term}")
         return True
 

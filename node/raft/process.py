@@ -150,6 +150,11 @@ class RaftProcess:
             logger=logger,
         )
         self._hash_requests = HashRequests(links)
+        v2_stats = None
+        if child.config.enable_v2:
+            from kvorum.node.raft.peers.v2_stats import V2Stats
+
+            v2_stats = V2Stats(time.monotonic, time.time_ns())
         self._transport = PeerTransport(
             identity=identity,
             listeners=child.listeners,
@@ -162,6 +167,7 @@ class RaftProcess:
             routes=self._receiver.routes,
             send_snapshot=self._sending.send,
             figures=(self._receiver.figures, self._sending.figures),
+            v2_stats=v2_stats,
         )
         self.driver = Driver(
             member_id=child.member_id,
@@ -183,6 +189,7 @@ class RaftProcess:
             call_soon=loop.call_soon,
             call_later=loop.call_later,
             is_cpu_short=CpuPressure(time.monotonic).is_high,
+            v2_report=v2_stats.report if v2_stats else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
         self._next_tick_at = loop.time() + self._interval_s

@@ -2,25 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 from urllib.parse import quote
 
 from kvorum.net.http_paths import MOVED_PERMANENTLY, redirect
+from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
-from kvorum.node.front.member import Member
+from kvorum.node.front.member import GuardedHandler, Member
 from kvorum.node.front.v2 import forms
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.calls import V2Calls, failure
 from kvorum.node.front.v2.exchanges import Responder, read_body
+from kvorum.node.front.v2.members import MemberRoutes
+from kvorum.node.front.v2.stats import WATCHERS, StatsRoutes
 from kvorum.node.front.v2.watches import Watches
 from kvorum.node.links import v2
+from kvorum.node.links.state import StateQueries
+from kvorum.node.links.stats import MetricValues
 from kvorum.node.links.v2 import Action, KeysError
 from kvorum.wire.exchange import Request
 
 KEYS: Final = b"/v2/keys"
 AUTH: Final = b"/v2/auth/"
+MEMBERS: Final = b"/v2/members"
+MACHINES: Final = b"/v2/machines"
+STATS: Final = b"/v2/stats/"
 INDEX: Final = b"/v2/kvorum/index"
 
 FORM: Final = "application/x-www-form-urlencoded"
@@ -30,15 +38,29 @@ BODY_FACTOR: Final = 6
 
 
 class V2Routes:
-    """The v2 API of one front. `now_ns` is the wall clock."""
+    """The v2 API of one front. `cluster` has the methods of the Cluster service, and `now_ns` is the wall clock."""
 
-    def __init__(self, member: Member, passwords: PasswordQueue, now_ns: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        member: Member,
+        passwords: PasswordQueue,
+        cluster: Mapping[str, GuardedHandler],
+        states: StateQueries,
+        now_ns: Callable[[], int],
+    ) -> None:
         self._now_ns = now_ns
         self._max_value_bytes = member.limits.max_request_bytes
         self._calls = V2Calls(member, passwords)
         self._responder = Responder(member)
         self._auth = AuthRoutes(self._calls, self._responder)
         self.watches = Watches(self._calls, self._responder)
+        self.members = MemberRoutes(member, cluster, self._auth, self._responder)
+        self._stats = StatsRoutes(config, self._calls, states, self._responder, now_ns)
+
+    def figures(self) -> MetricValues:
+        """This front's metrics."""
+        return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
 
     def serve(self, http: Request) -> None:
         """Serves a request whose path starts with /v2/."""
@@ -52,6 +74,12 @@ class V2Routes:
                 self._with_form(http, query, partial(self._keys, http, path[len(KEYS) :]))
         elif path.startswith(AUTH):
             self._auth.serve(http, path[len(AUTH) :])
+        elif path == MEMBERS or path.startswith(MEMBERS + b"/"):
+            self.members.serve(http, path[len(MEMBERS) + 1 :])
+        elif path == MACHINES:
+            self.members.machines(http)
+        elif path.startswith(STATS):
+            self._stats.serve(http, path[len(STATS) :])
         elif path == INDEX:
             if http.only("PUT"):
                 self._with_form(http, query, partial(self._raise_index, http))

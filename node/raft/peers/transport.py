@@ -14,7 +14,7 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from kvorum.net.listeners import listen_failed, unmapped
 from kvorum.node.config import PeerTls
@@ -36,6 +36,9 @@ from kvorum.wire.routes import StreamOpen
 from kvorum.wire.server import AcceptedProtocol, Server, peer_name
 from kvorum.wire.tls.guard import Certificate
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
+
+if TYPE_CHECKING:
+    from kvorum.node.raft.peers.v2_stats import V2Stats
 
 PROBE_INTERVAL_S: Final = 1.0
 
@@ -69,6 +72,7 @@ class PeerTransport:
         send_snapshot: SendSnapshot | None = None,
         figures: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
+        v2_stats: V2Stats | None = None,
     ) -> None:
         """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `ask_hash` back
         the peer HTTP endpoints. `routes` adds streaming methods, `send_snapshot` implements `Transport.send_snapshot`,
@@ -82,6 +86,7 @@ class PeerTransport:
         self.refusals = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
         self._logger = logger
         self._send_snapshot = send_snapshot
+        self._v2_stats = v2_stats
         self._extra_metrics = tuple(figures)
         self._peers: dict[int, Peer] = {}
         self._unknown_peers: set[int] = set()  # peers with open streams that are not known members yet
@@ -139,7 +144,7 @@ class PeerTransport:
         assert self.identity.member_id not in urls, "a member is no peer of itself"
         self._unknown_peers -= urls.keys() | self.removed
         for member in [member for member in self._peers if member not in urls and member not in self._unknown_peers]:
-            self._peers.pop(member).close()
+            self._close_peer(member)
         for member, member_urls in urls.items():
             peer_or_none = self._peers.get(member)
             if peer_or_none is None:
@@ -170,8 +175,12 @@ class PeerTransport:
             peer = peers.get(to)
             if peer is None:
                 self.unreachable(to)
-            else:
+            elif self._v2_stats is None:
                 peer.send(batch)
+            else:
+                failures = peer.failures
+                peer.send(batch)
+                self._v2_stats.on_sent(to, batch, dropped=peer.failures > failures)
 
     def forward(self, member: int, payload: bytes) -> None:
         """See Transport."""
@@ -295,12 +304,14 @@ class PeerTransport:
         """See Receivers."""
         if member in self._unknown_peers:
             self._unknown_peers.discard(member)
-            self._peers.pop(member).close()
+            self._close_peer(member)
 
     def on_messages(self, sender: int, messages: list[Message]) -> None:
         """See Receivers."""
         if self._handlers is not None and not self._closed:
             self._handlers.on_messages(sender, messages)
+            if self._v2_stats is not None:
+                self._v2_stats.received.add(messages)
 
     def on_forward(self, sender: int, payload: bytes) -> None:
         """See Receivers."""
@@ -308,6 +319,11 @@ class PeerTransport:
             self._handlers.on_forward(sender, payload)
 
     # internals
+
+    def _close_peer(self, member: int) -> None:
+        self._peers.pop(member).close()
+        if self._v2_stats is not None:
+            self._v2_stats.forget(member)
 
     def _report_unreachable(self) -> None:
         members, self._unreachable = self._unreachable, {}
@@ -351,6 +367,8 @@ class PeerTransport:
             peer.probe(self._on_clock)
 
     def _on_clock(self, peer: Peer, ahead_s: float, round_trip_s: float) -> None:
+        if self._v2_stats is not None:
+            self._v2_stats.on_round_trip(peer.member, round_trip_s)
         if abs(ahead_s) > CLOCK_DRIFT_S + round_trip_s:
             self.say(
                 Level.WARN,

@@ -124,7 +124,6 @@ os_fd_used gauge
 """
 
 _BBOLT = "a phase of bbolt's commit; the store has no such phases"
-_V2 = "the v2 store, which does not exist any more"
 _PROXY = "counted by the proxy, not by a member"
 _NO_CLOCK = "would cost two readings of the clock per event"
 
@@ -136,13 +135,6 @@ ABSENT: Final = {
     "etcd_debugging_server_watch_send_loop_progress_duration_seconds": _NO_CLOCK,
     "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds": _NO_CLOCK,
     "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds": _NO_CLOCK,
-    "etcd_debugging_store_expires_total": _V2,
-    "etcd_debugging_store_reads_failed_total": _V2,
-    "etcd_debugging_store_reads_total": _V2,
-    "etcd_debugging_store_watch_requests_total": _V2,
-    "etcd_debugging_store_watchers": _V2,
-    "etcd_debugging_store_writes_failed_total": _V2,
-    "etcd_debugging_store_writes_total": _V2,
     "etcd_grpc_proxy_cache_hits_total": _PROXY,
     "etcd_grpc_proxy_cache_keys_total": _PROXY,
     "etcd_grpc_proxy_cache_misses_total": _PROXY,
@@ -154,6 +146,8 @@ ABSENT: Final = {
 """Series that a member does not publish, and why."""
 
 LABELS_ADDED: Final = {
+    "etcd_debugging_store_reads_failed_total": ("action",),
+    "etcd_debugging_store_writes_failed_total": ("action",),
     "etcd_debugging_server_alarms": ("alarm_type", "server_id"),
     "etcd_network_active_peers": ("Local", "Remote"),
     "etcd_network_disconnected_peers_total": ("Local", "Remote"),
