@@ -1,23 +1,23 @@
 """HTTP/1.1 on the same port as gRPC, parsed by h11: JSON, health and metrics are written against this.
 
 One exchange at a time per connection; pipelined requests wait for it. An exchange's body and reply are independent:
-a reply may begin before the body has ended, and stay open after it.
+a reply may begin before the body has ended, and stay open after it. A simple exchange (`http1_simple.py`) bypasses h11,
+which stays idle and only buffers what arrives meanwhile.
 """
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
-from http import HTTPStatus
+from collections.abc import Callable
 from typing import Protocol
 
 import h11
 
+from kvorum.wire import http1_simple
 from kvorum.wire.dates import http_date
+from kvorum.wire.http1_exchange import Http1Exchange as Http1Exchange
+from kvorum.wire.http1_simple import REASONS, Headers
 from kvorum.wire.limits import ServerLimits
 
-Headers = Sequence[tuple[bytes, bytes]]
-
-_REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
 _GATHERED_BYTES = 64 * 1024  # the most output coalesced into one write
@@ -28,164 +28,8 @@ _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read re
 class Http1Handler(Protocol):
     """Handles HTTP requests."""
 
-    def handle(self, exchange: "Http1Exchange") -> None:
+    def handle(self, exchange: Http1Exchange) -> None:
         """Called once per request, when its headers arrive. The handler may respond now or later."""
-
-
-class Http1Exchange:
-    """One request and its reply.
-
-    Callbacks are plain attributes: `on_disconnect` is called once when the client goes before the reply is finished,
-    `on_writable` when `writable` turned true again. What is written after the end is dropped.
-    """
-
-    __slots__ = (
-        "_connection",
-        "_on_chunk",
-        "_on_end",
-        "ended",
-        "has_body",
-        "headers",
-        "method",
-        "on_disconnect",
-        "on_writable",
-        "started",
-        "target",
-    )
-
-    def __init__(self, connection: "Http1Connection", request: h11.Request) -> None:
-        self._connection: Http1Connection | None = connection
-        self.method = request.method.decode("ascii")
-        self.target = request.target.decode("latin-1")
-        """The path and query as received."""
-        self.headers: list[tuple[bytes, bytes]] = list(request.headers)
-        """Names in lower case."""
-        names = dict(self.headers)
-        self.has_body = b"transfer-encoding" in names or names.get(b"content-length", b"0") != b"0"
-        self.on_disconnect: Callable[[], None] | None = None
-        self.on_writable: Callable[[], None] | None = None
-        self.started = False
-        """Whether a status has been sent."""
-        self.ended = False
-        """Whether the response is finished or aborted; further output is dropped."""
-        self._on_chunk: Callable[[bytes], None] | None = None
-        self._on_end: Callable[[], None] | None = None
-
-    @property
-    def peer(self) -> str:
-        """The client's address."""
-        return self._connection.peer if self._connection is not None else ""
-
-    @property
-    def peer_common_name(self) -> str | None:
-        """CN of the verified client certificate."""
-        return self._connection.peer_common_name if self._connection is not None else None
-
-    @property
-    def writable(self) -> bool:
-        """False while more than 256 KiB wait for the socket."""
-        return self._connection is not None and not self._connection.congested
-
-    def header(self, name: bytes) -> bytes | None:
-        """First value of a header, by its lower-case name."""
-        for key, value in self.headers:
-            if key == name:
-                return value
-        return None
-
-    def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
-        """Call `on_chunk` with each part of the body as it comes, then `on_end`."""
-        self._on_chunk = on_chunk
-        self._on_end = on_end
-        if self._connection is not None:
-            self._connection.want_body()
-
-    def pause_reading(self) -> None:
-        """Pauses delivery of the body and reading from the socket."""
-        if self._connection is not None:
-            self._connection.pause(body=True)
-
-    def resume_reading(self) -> None:
-        if self._connection is not None:
-            self._connection.resume(body=True)
-
-    def respond(self, status: int, headers: Headers, body: bytes) -> None:
-        """Sends a complete response."""
-        if self.ended or self._connection is None:
-            return
-        assert not self.started
-        self.started = True
-        self._connection.send_head(status, [*headers, (b"content-length", b"%d" % len(body))])
-        self._connection.send_chunk(body)
-        self._finish()
-
-    def start(self, status: int, headers: Headers) -> None:
-        """Begin a reply of unknown length: chunked, or until close for an HTTP/1.0 client."""
-        if self.ended or self._connection is None:
-            return
-        assert not self.started
-        self.started = True
-        self._connection.send_head(status, headers)
-
-    def write(self, chunk: bytes) -> None:
-        """Sends part of the body immediately."""
-        if not self.ended and self._connection is not None:
-            self._connection.send_chunk(chunk)
-
-    def finish(self) -> None:
-        """End a reply that `start` began."""
-        if not self.ended:
-            self._finish()
-
-    def switch(self, headers: Headers, protocol: asyncio.Protocol) -> bool:
-        """Responds with 101 and hands the transport to another protocol, such as WebSocket, calling its
-        `connection_made` first. Returns False, with no effect, if the request is not an upgrade or has a body, or the
-        client has disconnected."""
-        connection = self._connection
-        if connection is None or self.has_body or self.header(b"upgrade") is None:
-            return False
-        assert not self.started
-        self.started = True
-        self._release()
-        connection.switch(headers, protocol)
-        return True
-
-    def _finish(self) -> None:
-        connection = self._connection
-        self._release()
-        if connection is not None:
-            connection.finish()
-
-    # For the connection.
-
-    @property
-    def reads_body(self) -> bool:
-        return self._on_chunk is not None
-
-    def feed(self, chunk: bytes) -> None:
-        """Delivers part of the body."""
-        if self._on_chunk is not None:
-            self._on_chunk(chunk)
-
-    def end_body(self) -> None:
-        on_end = self._on_end
-        self._on_chunk = self._on_end = None
-        if on_end is not None:
-            on_end()
-
-    def lose(self) -> None:
-        """The client has disconnected."""
-        on_disconnect = self.on_disconnect
-        if not self.ended:
-            self._release()
-            if on_disconnect is not None:
-                on_disconnect()
-
-    def _release(self) -> None:
-        self.ended = True
-        self._connection = None
-        self.on_disconnect = self.on_writable = None
-        self._on_chunk = self._on_end = None
 
 
 class Http1Connection(asyncio.Protocol):
@@ -208,6 +52,9 @@ class Http1Connection(asyncio.Protocol):
         self._on_lost: Callable[[Http1Connection], None] | None = on_lost
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.http1_header_bytes)
         self._exchange: Http1Exchange | None = None
+        self._is_h11_idle = True
+        self._is_simple = self._is_chunked = False  # of the open exchange
+        self._simple_body: bytes | None = None  # until the handler has read it
         self._pumping = False
         self._paused = {"body": False, "pipeline": False}
         self._discarded_bytes = 0
@@ -221,6 +68,7 @@ class Http1Connection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._flush_scheduled = False
+        self._is_finishing = False  # `finish` follows, and flushes
         self._successor: asyncio.Protocol | None = None
         self.congested = False
         self.peer = peer
@@ -235,6 +83,15 @@ class Http1Connection(asyncio.Protocol):
             return
         if self._close_by is not None:
             return
+        if self._is_h11_idle and self._exchange is None and len(data) <= self._limits.http1_body_bytes:
+            request = http1_simple.parse(data, self._limits.http1_header_bytes)
+            if request is not None:
+                self._first = False
+                self._is_simple, self._simple_body = True, request.body
+                self._exchange = Http1Exchange(self, request.method, request.target, request.headers)
+                self._handler.handle(self._exchange)
+                return
+        self._is_h11_idle = False
         if self._waits_for_body():
             self._waiting_since = self._time()
         self._receive(data)
@@ -252,7 +109,7 @@ class Http1Connection(asyncio.Protocol):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        exchange, self._exchange = self._exchange, None
+        exchange, self._exchange, self._is_simple = self._exchange, None, False
         if exchange is not None:
             exchange.lose()
         successor, self._successor = self._successor, None
@@ -305,38 +162,57 @@ class Http1Connection(asyncio.Protocol):
 
     def want_body(self) -> None:
         if self._h11.they_are_waiting_for_100_continue:
-            self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[], reason=_REASONS[100])))
+            self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[], reason=REASONS[100])))
         self._waiting_since = self._time()
         self._pump()
 
-    def send_head(self, status: int, headers: Headers) -> None:
+    def send_head(self, status: int, headers: Headers, *, is_whole: bool = False) -> None:
+        self._is_finishing = is_whole
+        if self._is_simple:
+            fields = [*headers, (b"connection", b"close")] if self._draining else headers
+            head, self._is_chunked, closes = http1_simple.response_head(status, fields, time.time())
+            self._draining |= closes
+            self._write(head)
+            return
         out = [(b"date", http_date(time.time())), *headers]
         if self._draining or self._h11.they_are_waiting_for_100_continue:
             out.append((b"connection", b"close"))
-        self._write(self._h11.send(h11.Response(status_code=status, headers=out, reason=_REASONS.get(status, b""))))
+        self._write(self._h11.send(h11.Response(status_code=status, headers=out, reason=REASONS.get(status, b""))))
 
     def send_chunk(self, chunk: bytes) -> None:
         exchange = self._exchange
         if chunk and exchange is not None and exchange.method != "HEAD":
-            self._write(self._h11.send(h11.Data(data=chunk)))
+            if not self._is_simple:
+                self._write(self._h11.send(h11.Data(data=chunk)))
+            else:
+                self._write(b"%x\r\n%b\r\n" % (len(chunk), chunk) if self._is_chunked else chunk)
             if self._transport.get_write_buffer_size() > self._limits.stream_queue_bytes:
                 self._transport.abort()
 
     def finish(self) -> None:
-        self._write(self._h11.send(h11.EndOfMessage()))
+        was_simple, self._is_simple, self._simple_body = self._is_simple, False, None
+        if not was_simple:
+            self._write(self._h11.send(h11.EndOfMessage()))
+        elif self._is_chunked:
+            self._write(b"0\r\n\r\n")
         self._flush()
-        self._exchange = None
+        self._exchange, self._is_finishing = None, False
+        if was_simple:
+            self._waiting_since = self._time()
+            if self._draining:
+                self._close()
         self._discarded_bytes = 0
         if self._paused["body"]:
             self.resume(body=True)
-        self._pump()
+        if not self._is_h11_idle:
+            self._pump()
 
     def switch(self, headers: Headers, successor: asyncio.Protocol) -> None:
         connection = self._h11
         self._exchange = None
         while connection.their_state is h11.SEND_BODY:
             connection.next_event()  # the end of the empty body
-        reply = h11.InformationalResponse(status_code=101, headers=list(headers), reason=_REASONS[101])
+        reply = h11.InformationalResponse(status_code=101, headers=list(headers), reason=REASONS[101])
         self._write(connection.send(reply))
         self._flush()
         self._successor = successor
@@ -398,9 +274,10 @@ class Http1Connection(asyncio.Protocol):
             self._refuse(error.error_status_hint, str(error))
         finally:
             self._pumping = False
-        if self._successor is not None:
+        if self._successor is not None or self._is_h11_idle:
             return
         held = len(self._h11.trailing_data[0])
+        self._is_h11_idle = not held and self._h11.their_state is h11.IDLE and self._h11.our_state is h11.IDLE
         if held > _PIPELINED_BYTES and not self._paused["pipeline"]:
             self.pause(body=False)
         elif held <= _PIPELINED_BYTES and self._paused["pipeline"]:
@@ -412,6 +289,9 @@ class Http1Connection(asyncio.Protocol):
         exchange = self._exchange
         if self._paused["body"]:
             return False
+        if self._is_simple:
+            assert exchange is not None
+            return self._deliver_simple_body(exchange)
         if connection.our_state is h11.MUST_CLOSE or connection.our_state is h11.CLOSED:
             self._close()
             return False
@@ -427,7 +307,7 @@ class Http1Connection(asyncio.Protocol):
         if isinstance(event, h11.Request):
             self._first = False
             self._waiting_since = self._time()
-            self._exchange = Http1Exchange(self, event)
+            self._exchange = Http1Exchange(self, event.method, event.target, event.headers)
             self._handler.handle(self._exchange)
         elif isinstance(event, h11.Data):
             if exchange is None:
@@ -447,6 +327,17 @@ class Http1Connection(asyncio.Protocol):
         else:
             assert event is h11.NEED_DATA or event is h11.PAUSED
             return False
+        return True
+
+    def _deliver_simple_body(self, exchange: Http1Exchange) -> bool:
+        body = self._simple_body
+        if body is None or not exchange.reads_body:
+            return False
+        self._simple_body = b"" if body else None
+        if body:
+            exchange.feed(body)
+        else:
+            exchange.end_body()
         return True
 
     def _refuse(self, status: int, text: str) -> None:
@@ -485,7 +376,7 @@ class Http1Connection(asyncio.Protocol):
         self._out_bytes += len(data)
         if self._out_bytes > _GATHERED_BYTES:
             self._flush()
-        elif not self._flush_scheduled:
+        elif not (self._flush_scheduled or self._is_finishing):
             self._flush_scheduled = True
             self._loop.call_soon(self._flush_soon)
 

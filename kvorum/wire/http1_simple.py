@@ -1,0 +1,86 @@
+"""The fast path of HTTP/1.1, for a plain request that arrives whole. h11 takes ten times as long.
+
+It accepts a strict subset of what h11 accepts, with the same result. Everything else, including every error, is h11's.
+"""
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, NamedTuple
+
+from kvorum.wire.dates import http_date
+
+Headers = Sequence[tuple[bytes, bytes]]
+
+REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+
+_MAX_HEAD_BYTES: Final = 4096
+_FIELD: Final = rb"([-_0-9a-zA-Z]+): ([!-~][ -~]*+)(?<! )\r\n"
+_HEAD: Final = re.compile(rb"(GET|PUT|POST|DELETE) (/[!-~]*+) HTTP/1\.1\r\n((?:%b)++)\r\n" % _FIELD)
+_FIELDS: Final = re.compile(_FIELD)
+_FOR_H11: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
+_NO_BODY: Final = (204, 304)
+
+
+class SimpleRequest(NamedTuple):
+    """Header names are in lower case."""
+
+    method: bytes
+    target: bytes
+    headers: Headers
+    body: bytes
+
+
+def parse(data: bytes, max_head_bytes: int) -> SimpleRequest | None:
+    """The request, if `data` is exactly one simple request that leaves the connection open."""
+    head = _HEAD.match(data, 0, min(max_head_bytes, _MAX_HEAD_BYTES))
+    if head is None:
+        return None
+    method, target, block = head.group(1, 2, 3)
+    headers, body_bytes = _parse_fields(block)
+    return SimpleRequest(method, target, headers, data[head.end() :]) if len(data) - head.end() == body_bytes else None
+
+
+@lru_cache(256)
+def _parse_fields(block: bytes) -> tuple[Headers, int]:
+    """The fields, and the body's length or -1 if the request is not simple. A client repeats its fields."""
+    headers = tuple((name.lower(), value) for name, value in _FIELDS.findall(block))
+    by_name = dict(headers)
+    length = by_name.get(b"content-length", b"0")
+    is_simple = (
+        len(by_name) == len(headers)
+        and b"host" in by_name
+        and _FOR_H11.isdisjoint(by_name)
+        and by_name.get(b"connection", b"keep-alive").lower() == b"keep-alive"
+        and length.isdigit()
+        and len(length) < 10
+    )
+    return headers, int(length) if is_simple else -1
+
+
+class ResponseHead(NamedTuple):
+    """An encoded status line with its header fields."""
+
+    data: bytes
+    is_chunked: bool
+    closes: bool
+
+
+def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
+    """The body is chunked unless it has a length. Raises ValueError for a field that would split the response."""
+    fields = b"\r\n".join(map(b": ".join, headers))
+    if not fields.count(b"\n") == fields.count(b"\r") == max(len(headers) - 1, 0) or b"\0" in fields:
+        raise ValueError(f"invalid header fields: {headers!r}")
+    names = b"\n" + fields.lower()
+    has_encoding = b"\ntransfer-encoding:" in names
+    is_chunked = status not in _NO_BODY and (has_encoding or b"\ncontent-length:" not in names)
+    lines = [_first_lines(status, int(unix_s)), fields] if fields else [_first_lines(status, int(unix_s))]
+    if is_chunked and not has_encoding:
+        lines.append(b"Transfer-Encoding: chunked")
+    return ResponseHead(b"\r\n".join(lines) + b"\r\n\r\n", is_chunked, b"\nconnection: close" in names)
+
+
+@lru_cache(16)
+def _first_lines(status: int, unix_s: int) -> bytes:
+    return b"HTTP/1.1 %d %b\r\ndate: %b" % (status, REASONS.get(status, b""), http_date(unix_s))
