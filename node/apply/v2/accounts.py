@@ -128,14 +128,17 @@ class Accounts:
             status, shown = (self._put_user if table == "users" else self._put_role)(name, orjson.loads(body))
             return status, json_line(shown)
         elif table == "roles":
-            self._role(name)
-            self._store(ROLES, name, None)
+            self._delete(ROLES, "Role", name)
         elif name == ROOT and self.enabled:
             raise _error(403, "Cannot delete root user while auth is enabled.")
         else:
-            self._user(name)
-            self._store(USERS, name, None)
+            self._delete(USERS, "User", name)
         return 200, b""
+
+    def _delete(self, table: bytes, kind: str, name: str) -> None:
+        if name not in self._tables[table]:
+            raise _error(404, f"{kind} {name} does not exist" if table == USERS else f"{kind} {name} doesn't exist.")
+        self._store(table, name, None)
 
     def _enable(self, enabled: bool) -> None:
         if enabled == self.enabled:
@@ -160,7 +163,7 @@ class Accounts:
                 if role not in roles:
                     raise _error(409, f"Revoking ungranted role {role} for user {name}")
                 roles.remove(role)
-            user = {"password": given["password"] or old["password"], "roles": sorted(roles) or None}
+            user = {"password": given["password"] or old["password"], "roles": sorted(roles)}
             if user == old:
                 raise _error(400, "User not updated. Use grant/revoke/password to update the user.")
         elif not given["password"]:

@@ -15,7 +15,7 @@ from kvorum.node.front.v2.exchanges import Responder, read_body
 from kvorum.node.links import v2
 from kvorum.node.links.requests import MAX_NAME_BYTES
 from kvorum.node.links.v2 import Action, HttpError
-from kvorum.wire.exchange import Request
+from kvorum.wire.exchange import JSON, Request
 
 Json = dict[str, Any]
 
@@ -46,7 +46,7 @@ class AuthRoutes:
         if table not in (b"users", b"roles") and path != b"enable":
             http.not_found()
         elif b"/" in name or len(name) > MAX_NAME_BYTES or v2.as_text(name).encode() != name:
-            self.as_root(http, partial(self._responder.error, http, HttpError(400, "Invalid path")))
+            http.respond(400, (JSON,), HttpError(400, "Invalid path").body)
         elif not (http.only("GET", "PUT", "DELETE") if name or table == b"enable" else http.only("GET")):
             return
         elif http.method == "GET":

@@ -73,7 +73,8 @@ class Responder:
 
     def json(self, request: Request, status: int, body: bytes) -> None:
         """Responds to a request to another route."""
-        request.respond(status, (JSON, self.cluster_id) if body else (self.cluster_id,), body)
+        headers = {204: (self.cluster_id,), 401: (JSON,)}.get(status, (JSON, self.cluster_id))
+        request.respond(status, headers, body)
 
     def error(self, request: Request, error: HttpError) -> None:
         """As `json`."""

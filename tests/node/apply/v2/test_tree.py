@@ -1,0 +1,292 @@
+"""The v2 tree in the apply process: against a model, with expiry, sweeps, restarts, quotas and backups."""
+
+import json
+import random
+from contextlib import closing
+
+import pytest
+
+from kvorum import errors
+from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, buckets, write_store
+from kvorum.node.apply.snapshots.etcd_import import EtcdImport
+from kvorum.node.apply.v2 import accounts, rows, window
+from kvorum.node.apply.v2.listing import Listing
+from kvorum.node.apply.v2.tree import Tree
+from kvorum.node.backup.page import Damaged
+from kvorum.node.backup.reader import BackupDatabase
+from kvorum.node.links import v2
+from kvorum.node.links.frames import Kind, Process
+from kvorum.node.links.requests import Op, pack_batch, pack_record
+from kvorum.node.links.v2 import DIR, RECURSIVE, REFRESH, SECOND_NS, Action, KeysError, Request
+from kvorum.pb.rpc_pb2 import AlarmRequest, PutRequest
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, normal
+from tests.node.apply.test_keyspaces import Member
+from tests.seeds import rounds, seed
+
+
+class V2Member(Member):
+    def __init__(self, path):
+        super().__init__(path)
+        self._set_clock()
+
+    def _set_clock(self):
+        self.shell.apply._host.wall_ns = lambda: self.now_ns
+
+    def elect(self, leader=MEMBER):
+        self._set_clock()  # after a restart
+        super().elect(leader)
+
+    @property
+    def now_ns(self):
+        return round(self.time * 1000) * 1_000_000
+
+    @property
+    def database(self):
+        return self.machine.store.database
+
+    def call(self, action, path=b"", ttl=None, **fields):
+        """The status and the JSON, or an API error."""
+        deadline_ns = 0 if ttl is None else self.now_ns + round(ttl * SECOND_NS)
+        body = v2.pack_request(Request(action, path, now_ns=self.now_ns, deadline_ns=deadline_ns, **fields), v2.GUEST)
+        if action >= Action.GET:
+            reply = self.read(b"", Op.V2_READ, body)
+        else:
+            batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(Op.V2_WRITE, body)])
+            reply = self._response(self.shell.entries(normal(batch, term=self.term)))
+        if isinstance(reply, errors.Status):
+            return reply
+        status, body = v2.REPLY.unpack_from(reply)[0], reply[v2.REPLY.size :]
+        return status, json.loads(body) if status >= 200 and body else body
+
+    def keys(self):
+        return flat(self.call(Action.GET, flags=RECURSIVE)[1]["node"])
+
+    def rows(self, table=b"2"):
+        return list(self.database.scan(table, rows.end_of(table)))
+
+
+def flat(node):
+    found = {node["key"].encode(): node.get("value")} if "key" in node else {}
+    for child in node.get("nodes", ()):
+        found |= flat(child)
+    return found
+
+
+@pytest.fixture
+def member(tmp_path):
+    member = V2Member(tmp_path)
+    yield member
+    member.shell.close()
+
+
+@pytest.fixture
+def tree(tmp_path):
+    with closing(Database(str(tmp_path / "tree"))) as database:
+        yield Tree(database)
+
+
+@pytest.mark.parametrize("number", range(rounds(6)))
+def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(member, number):
+    rng = random.Random(f"{seed('KVORUM_V2_SEED')} {number}")
+    model = {}  # path -> (value or None, deadline)
+
+    def remove(path):
+        for other in [one for one in model if one == path or one.startswith(path + b"/")]:
+            del model[other]
+
+    for step in range(400):
+        names = rng.choices([b"a", b"b", b"c"], k=rng.randint(1, 4))
+        path, ttl = b"/" + b"/".join(names), rng.choice([None, None, 0.5, 2.5, 7.5])
+        if rng.random() < 0.15:
+            if member.call(Action.DELETE, path, flags=RECURSIVE)[0] == 200:
+                remove(path)
+            else:
+                assert path not in model
+        else:
+            value = None if rng.random() < 0.4 else str(step) * rng.choice([1, 600])
+            action = Action.UPDATE if path in model and model[path][0] is None and value is None else Action.SET
+            status, _ = member.call(action, path, ttl, flags=DIR * (value is None), value=(value or "").encode())
+            parents = [b"/" + b"/".join(names[:depth]) for depth in range(1, len(names))]
+            is_blocked = any(model.get(parent, (None,))[0] is not None for parent in parents)
+            assert (status < 300) == (
+                not is_blocked and (action == Action.UPDATE or model.get(path, ("",))[0] is not None)
+            )
+            if status < 300:
+                model = dict.fromkeys(parents, (None, None)) | model | {path: (value, ttl and member.time + ttl)}
+        if rng.random() < 0.1:
+            member.wait(1)
+            for path in [path for path, (_, deadline) in model.items() if deadline and deadline < member.time]:
+                remove(path)
+            assert member.keys() == {path: value for path, (value, _) in model.items()}
+        elif rng.random() < 0.01:
+            member.restart()
+    for name in (b"/a", b"/b", b"/c"):
+        member.call(Action.DELETE, name, flags=RECURSIVE)
+    member.wait(1)
+    assert {row[:2] for row, _ in member.rows()} == {rows.STATE, rows.EVENTS}
+    assert member.machine.store.v2_bytes == 0
+
+
+def test_a_store_without_v2_writes_keeps_its_format(member):
+    member.write(b"", PutRequest(key=b"k"))
+    assert member.machine.v2 is None
+    assert member.call(Action.GET) == (200, {"action": "get", "node": {"dir": True}})
+    member.wait(2)
+    assert member.database.format < 6 and not member.rows()
+    before = member.contents(b"")
+    member.call(Action.SET, b"/k")
+    assert member.database.format == 6
+    assert member.contents(b"") == before
+
+
+def test_only_the_leader_proposes_and_only_when_a_node_is_due(member):
+    member.call(Action.SET, b"/k", 2)
+    member.call(Action.SET, b"/k", 3, flags=REFRESH)
+    entries = member.shell.sent_entries
+    member.wait(2.9)
+    assert member.shell.sent_entries == entries
+    member.elect(leader=99)
+    member.wait(2)
+    assert member.shell.sent_entries == entries + 1
+    assert member.call(Action.GET, b"/k")[1]["node"]["ttl"] == -1
+    member.elect()
+    member.wait(2)
+    assert (member.shell.sent_entries, member.keys()) == (entries + 3, {})
+
+
+def test_a_lost_sweep_is_proposed_again(member):
+    member.call(Action.SET, b"/k", 0)
+    for _ in range(10):
+        member.time += 0.06
+        member.shell.turn()
+    assert len(member.shell.links.take(Process.RAFT, Kind.PROPOSALS)) == 1
+    member.wait(1)
+    assert member.keys() == {}
+
+
+def test_removing_a_directory_and_each_sweep_write_a_bounded_number_of_rows(tree):
+    database = tree._database
+
+    def written():
+        count = len(database.pending)
+        database.commit(database.position)
+        return count
+
+    for number in range(6000):
+        tree.write(Request(Action.SET, b"/d/%d/%d" % (number % 2 or number, number), deadline_ns=10 + number % 3))
+    written()
+    tree.write(Request(Action.DELETE, b"/d", RECURSIVE))
+    assert written() <= 4
+    tree.write(Request(Action.SET, b"/d/1/1"))
+    index, counts = tree.state.index, []
+    while tree.needs_sweep(10):
+        tree.sweep(10)
+        counts.append(written())
+    assert len(counts) > 10 and max(counts) < 1100
+    assert tree.state.index == index, "the old /d/1/1 is not the new one"
+    assert len(list(database.table(b"2"))) == 3 + window.WINDOW_INDEXES
+
+
+def test_nodes_expire_earliest_first(tree):
+    deadlines = random.Random(1).sample(range(1, 500), 300)
+    for deadline in deadlines:
+        tree.write(Request(Action.SET, b"/%d" % deadline, deadline_ns=deadline))
+    start = tree.state.index + 1
+    while tree.needs_sweep(400):
+        tree.sweep(400)
+    events = [json.loads(event[event.index(b'{"action') :]) for event in tree.window.events_from(start)]
+    assert [event["node"]["key"] for event in events] == [f"/{one}" for one in sorted(deadlines) if one <= 400]
+
+
+@pytest.mark.parametrize("flags", [0, RECURSIVE])
+def test_a_sliced_listing_sees_one_state(tree, flags):
+    database = tree._database
+    for number in range(400):
+        tree.write(Request(Action.SET, b"/d/%d/%b%d" % (number % 40, b"_" * (number % 7 == 0), number)))
+        if number == 300:
+            database.commit(database.position)
+    request, node = Request(Action.GET, b"/d", flags), tree.find(b"/d")[1]
+    expected = Listing(database, b"", request, node, is_sliced=False).step(10_000)
+    assert len(flat(json.loads(expected)["node"])) == (383 if flags else 41)
+    listing = Listing(database, b"", request, node, is_sliced=True)
+    assert listing.step(10) is None
+    tree.write(Request(Action.DELETE, b"/d", RECURSIVE))
+    while (found := listing.step(10)) is None:
+        tree.sweep(0)
+        database.commit(database.position)
+    assert found == expected
+
+
+def test_the_window_is_limited_in_bytes(tree, monkeypatch):
+    monkeypatch.setattr(window, "WINDOW_BYTES", 10_000)
+    for number in range(20):
+        tree.write(Request(Action.SET, b"/%d" % number, value=bytes(b"v" * 3000)))
+    assert len(list(tree._database.scan(rows.EVENTS, rows.end_of(rows.EVENTS)))) == 3
+    assert b'"/17"' in tree.window.first(b"", 21, recursive=True)
+    with pytest.raises(KeysError) as error:
+        tree.window.first(b"", 20, recursive=True)
+    assert error.value.cause.endswith("[21/20]")
+
+
+def test_the_tree_counts_toward_the_quota_and_can_shrink_under_the_alarm(member):
+    member.call(Action.SET, b"/k", 100, value=b"v" * 100_000)
+    member.wait(0.1)
+    assert member.shell.state()["db_size_in_use"] > 100_000
+    member.write(b"", AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+    for action, flags in ((Action.SET, 0), (Action.CREATE_IN_ORDER, REFRESH), (Action.UPDATE, 0)):
+        assert member.call(action, b"/k", flags=flags) == errors.NO_SPACE
+    assert member.call(Action.SET, b"/k", 100, flags=REFRESH)[0] == member.call(Action.DELETE, b"/k")[0] == 200
+    assert member.shell.state()["db_size_in_use"] < 20_000
+    member.write(b"", AlarmRequest(action="ACTIVATE", memberID=1, alarm="CORRUPT"))
+    assert member.call(Action.DELETE, b"/k") == errors.CORRUPT
+
+
+def test_users_and_roles_are_limited(member, monkeypatch):
+    monkeypatch.setattr(accounts, "MAX_BYTES", 1000)
+    role = json.dumps({"grant": None, "revoke": None, "permissions": {"read": ["r" * 600], "write": None}}).encode()
+    assert member.call(Action.CHANGE_AUTH, b"roles/a", value=role)[0] == 201
+    member.restart()
+    assert "limited to 1000 bytes" in member.call(Action.CHANGE_AUTH, b"roles/b", value=role)[1]["message"]
+    member.call(Action.CHANGE_AUTH, b"roles/a")
+    assert member.call(Action.CHANGE_AUTH, b"roles/b", value=role)[0] == 201
+
+
+def test_a_backup_restores_the_same_rows_and_a_bump_clears_the_window(member, tmp_path):
+    for number in range(50):
+        member.call(Action.SET, b"/d%d/k%d" % (number % 5, number), 50 + number, value=b"v" * 100 * number)
+    member.call(Action.DELETE, b"/d0", flags=RECURSIVE)
+    member.machine.commit()
+    with (tmp_path / "file").open("w+b") as file:
+        write_store(file, member.database)
+        file.flush()
+
+        def restored(name, bump=0, replica=0):
+            database = Database(str(tmp_path / name))
+            EtcdImport(BackupDatabase(file.fileno()), database, replica).run(bump, [], Cursor(1, 0, 1))
+            return closing(database)
+
+        with restored("same") as database:
+            assert (list(database.table(b"2")), database.format) == (member.rows(), 6)
+        with restored("bumped", bump=1000) as database:
+            assert (Tree(database).state.index, Tree(database).window.oldest) == (1054, 1055)
+        with restored("replica", replica=1) as database:
+            assert not list(database.table(b"2"))
+
+
+@pytest.mark.parametrize("row", [b"m", b"n" + bytes(9), b"h\0\0", b"uroot", None])
+def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
+    member.call(Action.SET, b"/k")
+    member.machine.commit()
+    found = {name: dict(part) for name, part in buckets(member.database)}
+    if row is None:
+        del found[V2_BUCKET][b"m"]
+    else:
+        found[V2_BUCKET][row] = b"?"
+
+    class File:
+        def rows(self, name):
+            return sorted(found.get(name, {}).items())
+
+    with closing(Database(str(tmp_path / "new"))) as database, pytest.raises(Damaged, match="v2 tree"):
+        EtcdImport(File(), database).run(0, [], Cursor(1, 0, 1))
