@@ -13,11 +13,12 @@ from kvorum.node.start.remote_http import ask_hash
 from kvorum.pb.operator_pb2 import ChangeRequest
 from kvorum.pb.rpc_pb2 import PutRequest
 from loadtest.harness.cluster import Cluster, RefusedError, ask
-from loadtest.harness.launcher import Kind
+from loadtest.harness.launcher import Kind, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.node.flags.parsed import config
 from tests.upgrade.releases import PREVIOUS, WITHOUT_AUTH, export, install
+from tests.v2 import FLAGS, V2
 
 
 def test_users_are_rejected_until_every_member_supports_them(tmp_path):
@@ -83,3 +84,24 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
         for revision, member in enumerate(cluster.members, 2):
             with member.client(keyspace="alpha") as db:
                 assert db.put("k", "v").revision == revision
+
+
+def test_v2_writes_are_rejected_until_every_member_supports_them_and_then_applied_by_all(tmp_path):
+    previous = export(PREVIOUS, tmp_path)
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        current, other, older = cluster.members
+        current.flags |= FLAGS
+        install(older, previous)
+        cluster.start()
+        with V2(current.address) as db:
+            assert 'capability "v2" requires an upgrade' in db.set("/k").json["cause"]
+            assert db.get("/k", quorum="true").json["errorCode"] == 100
+
+            install(older, None)
+            older.restart()
+            wait_until(lambda: db.get("", quorum="true").status == 200, "a leader")
+            assert db.set("/k", "v").status == 201
+        other.flags |= FLAGS
+        other.restart()
+        with V2(other.address) as db:
+            assert db.get("/k").json["node"]["value"] == "v"

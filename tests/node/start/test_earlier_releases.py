@@ -25,6 +25,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv
+from tests.v2 import FLAGS, V2
 
 FORMAT_1 = Path(__file__).with_name("format_1.tar.xz")
 """Of a member of release cc170d0. It was stopped once, wrote on and was killed: its last writes stand in the log alone.
@@ -94,6 +95,24 @@ def test_format_5(tmp_path: Path) -> None:
                 assert (lease.grantedTTL, list(lease.keys)) == (3600, [b"leased"])
                 assert db.put("new", "1").revision == 16
         assert create_keyspace(member, "new").id == entries[-1].id + 1
+
+
+def test_format_6(tmp_path: Path) -> None:
+    """The format 3 data and a v2 tree, by 0.7.0. The last three writes are only in the WAL."""
+    unpack(FORMAT_1.with_name("format_6.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path, FLAGS) as member, V2(member.address) as db:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        assert db.get("/stored/").json["node"]["nodes"] == [
+            {"key": "/stored/empty", "dir": True, "modifiedIndex": 6, "createdIndex": 6},
+            {"key": "/stored/large", "value": "s" * 5000, "modifiedIndex": 4, "createdIndex": 4},
+        ]
+        assert db.get("/stored/_hidden").json["node"]["expiration"].startswith("2343-")
+        assert db.get("/logged").status == 401
+        db.auth = ("root", "secret")
+        assert db.get("/logged/00000000000000000009").json["node"]["value"] == "q"
+        assert db.get("/removed/a/b", wait="true", waitIndex=7).json["node"]["value"] == "x"
+        assert db.get("/overdue", wait="true", waitIndex=9).json["node"]["modifiedIndex"] == 11
+        assert [node["key"] for node in db.get("").json["node"]["nodes"]] == ["/logged", "/stored"]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 4])

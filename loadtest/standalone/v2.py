@@ -1,0 +1,120 @@
+"""Compares the v2 API of kvorum and etcd 3.5.1: request rates, waiting watchers, and a large delete. Needs Go."""
+
+import argparse
+import contextlib
+import json
+import ssl
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from urllib.request import Request, urlopen
+
+from kvorum import Client
+from loadtest.generators.go_load import build, integer
+from loadtest.harness.cluster import Cluster, running_cluster
+from loadtest.harness.launcher import Kind
+from loadtest.harness.secure_cluster import SecureCluster, disposable_cluster
+
+FLAGS = {"enable-v2": "true"}
+LOADS = {
+    "set, 64 in flight": {"shape": "set", "count": 15_000},
+    "get, 64 in flight": {"shape": "get", "count": 30_000},
+    "1,000 waiting watchers": {"shape": "watch", "clients": 1000, "count": 20},
+}
+DELETE_WINDOW_S = 5.0
+"""Longer than kvorum takes to delete the rows of 100,000 nodes in the background."""
+
+
+class Subject:
+    """A cluster under test."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._flags: dict[str, str] = {}
+        self._context = None
+        self.tls = cluster.tls if isinstance(cluster, SecureCluster) else None
+        if isinstance(cluster, SecureCluster):
+            flags = self._flags = dict(cluster.client_flags)
+            self._context = ssl.create_default_context(cafile=flags["cacert"])
+            self._context.load_cert_chain(flags["cert"], flags["key"])
+        self._urls = [f"{'https' if self.tls else 'http'}://{address}" for address in cluster.addresses]
+
+    def rate(self, **flags: object) -> float:
+        """Operations per second."""
+        flags |= self._flags | {"endpoints": ",".join(self._urls)}
+        return float(subprocess.check_output([build("v2load"), *(f"-{name}={value}" for name, value in flags.items())]))
+
+    def call(self, method: str, path: str, body: object = None) -> None:
+        """Raises HTTPError."""
+        data = None if body is None else json.dumps(body).encode()
+        with urlopen(Request(self._urls[0] + path, data, method=method), context=self._context, timeout=60) as response:
+            response.read()
+
+    def put_latencies_ms(self, seconds: float) -> list[float]:
+        """Those of v3 puts, one at a time."""
+        latencies, until = [], time.monotonic() + seconds
+        with Client(self.cluster.addresses[:1], tls=self.tls, timeout=60) as client:
+            client.put("k", "v")
+            while (began := time.monotonic()) < until:
+                client.put("k", "v")
+                latencies.append((time.monotonic() - began) * 1000)
+        return latencies
+
+
+@contextlib.contextmanager
+def subjects(*, is_secure: bool) -> Iterator[list[Subject]]:
+    """kvorum and etcd."""
+    with contextlib.ExitStack() as stack:
+        clusters = (disposable_cluster(kind, FLAGS) if is_secure else running_cluster(kind, 1, FLAGS) for kind in Kind)
+        yield [Subject(stack.enter_context(cluster)) for cluster in clusters]
+
+
+def compare(name: str, both: list[Subject], rounds: int, load: Mapping[str, object]) -> None:
+    rates = [[subject.rate(**load) for subject in both] for _ in range(rounds)]
+    ours, theirs = map(statistics.median, zip(*rates, strict=True))
+    print(f"  {name}: kvorum {ours:,.0f}/s, etcd {theirs:,.0f}/s, {ours / theirs:.2f}x", flush=True)
+
+
+def delete(subject: Subject, nodes: int) -> None:
+    subject.rate(shape="set", keys=nodes, count=nodes)
+    before = subject.put_latencies_ms(DELETE_WINDOW_S)
+    with ThreadPoolExecutor(1) as pool:
+        during = pool.submit(subject.put_latencies_ms, DELETE_WINDOW_S)
+        time.sleep(0.5)
+        began = time.monotonic()
+        subject.call("DELETE", "/v2/keys/bench?recursive=true")
+        took_ms = (time.monotonic() - began) * 1000
+    print(
+        f"  {subject.cluster.kind.value}, delete of {nodes:,} nodes: {took_ms:.0f} ms; "
+        f"slowest v3 put {max(during.result()):.0f} ms, and {max(before):.0f} ms before",
+        flush=True,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=integer(1), default=3, help="per load (default 3)")
+    parser.add_argument("--nodes", type=integer(1), default=100_000, help="in the deleted directory (default 100000)")
+    args = parser.parse_args()
+    for is_secure in (False, True):
+        print("three members with mTLS" if is_secure else "one member", flush=True)
+        with subjects(is_secure=is_secure) as both:
+            for name, load in LOADS.items():
+                compare(name, both, args.rounds, load)
+            for subject in both:
+                delete(subject, args.nodes)
+                subject.rate(shape="set", count=1000)
+                subject.call("PUT", "/v2/auth/users/root", {"user": "root", "password": "secret"})
+                subject.call("PUT", "/v2/auth/enable")
+            compare(
+                "get with a password, 8 in flight",
+                both,
+                1,
+                {"shape": "get", "clients": 8, "count": 200, "user": "root:secret"},
+            )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,75 @@
+"""The password cache and the watch limit, with the test in apply's place."""
+
+import base64
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from kvorum.node.front.member import Limits, Member
+from kvorum.node.front.v2 import calls, watches
+from kvorum.node.front.v2.exchanges import Responder
+from kvorum.node.links import v2
+from kvorum.wire.exchange import Request
+
+
+class Front:
+    def __init__(self):
+        self.hash, self.checks, self.statuses = b"hash of right", [], []
+        self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read))
+        self.calls = calls.V2Calls(self.member, SimpleNamespace(check=self._check))
+
+    def _read(self, sink, token, _op, body, _flags):
+        request, caller = v2.unpack_request(body)
+        if request.action == v2.Action.WATCH:
+            sink.reply(token, v2.REPLY.pack(v2.WAITING, 1, 1) + b"\0")
+        elif caller.startswith(v2.PASSWORD + v2.proof(self.hash)):
+            sink.reply(token, v2.REPLY.pack(200, 1, 1))
+        else:
+            sink.reply(token, v2.REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + self.hash)
+
+    def _check(self, password, hashed, done):
+        self.checks.append(password)
+        done(hashed == f"hash of {password}".encode())
+
+    def get(self, login):
+        exchange = SimpleNamespace(headers=[(b"authorization", b"Basic " + base64.b64encode(login))])
+        credentials = self.calls.credentials(exchange)
+        self.calls.send(v2.Request(v2.Action.GET), credentials, lambda status, *_: self.statuses.append(status))
+
+
+def test_a_password_is_verified_once_for_each_hash():
+    front = Front()
+    for login in (b"u:right", b"u:wrong", b"u:right", b"u:right"):
+        front.get(login)
+    front.hash = b"hash of new"
+    for login in (b"u:right", b"u:new", b"u:new"):
+        front.get(login)
+    assert front.statuses == [200, 401, 200, 200, 401, 200, 200]
+    assert front.checks == ["right", "wrong", "right", "new"]
+
+
+def test_the_password_cache_is_bounded(monkeypatch):
+    monkeypatch.setattr(calls, "MAX_VERIFIED", 2)
+    front = Front()
+    for user in b"abcca":
+        front.get(b"%c:right" % user)
+    assert len(front.checks) == 4
+
+
+def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
+    monkeypatch.setattr(watches, "MAX_WATCHES", 2)
+    front = Front()
+    table = watches.Watches(front.calls, Responder(front.member))
+
+    def watch():
+        exchange = Mock(target="/v2/keys/k", ended=False)
+        table.open(Request(exchange), v2.Request(v2.Action.WATCH, b"/k"), calls.GUEST, stream=False)
+        return exchange
+
+    first, second, rejected = watch(), watch(), watch()
+    status, _, body = rejected.respond.call_args.args
+    assert status == 500 and b"the limit is 2" in body
+    first.on_disconnect()
+    third = watch()
+    table.on_event(v2.EVENT.pack(2, 0, 2) + b"/k{}")
+    assert [one.write.call_count for one in (first, second, third)] == [0, 1, 1]
+    assert (table.count, front.member.streams, len(table._paths)) == (0, {}, 0)
