@@ -19,6 +19,7 @@ from loadtest.harness.launcher import Kind, wait_until
 from tests.crash.clients import Clients, Lives
 from tests.crash.faults import Scene, drawn, lasting
 from tests.crash.sync_delay import SyncDelay
+from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
 from tests.seeds import seed
 from tests.servers import SUBJECT
@@ -28,6 +29,7 @@ SEED = seed("KVORUM_CRASH_SEED")
 RECOVERY_S = 30.0
 PACE_S = 0.02
 FLAGS = {
+    "enable-v2": "true",
     "snapshot-count": "100",
     "snapshot-catchup-entries": "50",
     "watch-progress-notify-interval": "500ms",
@@ -52,6 +54,7 @@ def test_faults_lose_and_repeat_nothing(tmp_path: Path) -> None:
         delays = [SyncDelay(member) for member in cluster.members]
         cluster.start()
         clients = Clients(cluster.addresses, SEED, lives, pace_s=PACE_S, probes=True)
+        v2_clients = V2Clients(cluster.addresses, SEED)
         scene = Scene(cluster, lives, choose)
         faults = drawn(choose, bool(processes.children(cluster.members[0].pid)))
         until = time.monotonic() + SECONDS
@@ -74,6 +77,10 @@ def test_faults_lose_and_repeat_nothing(tmp_path: Path) -> None:
                     f"{after_end:.2f} s after its end (over after {over_s - ended_s:.2f} s)"
                 )
         finally:
-            last = clients.finish()
+            try:
+                v2_clients.finish()
+            finally:
+                last = clients.finish()
         print(f"{len(clients.operations)} calls recorded, {last} revisions")
         verify(clients, cluster.members, last, tmp_path)
+        v2_clients.verify()

@@ -20,6 +20,7 @@ from loadtest.harness.launcher import Kind, Server, wait_until
 from tests.calls import Api
 from tests.crash.clients import PREFIX, Clients, Lives
 from tests.crash.sync_delay import SyncDelay
+from tests.crash.v2_clients import V2Clients
 from tests.crash.verify import verify
 from tests.seeds import seed
 from tests.servers import SUBJECT, start
@@ -97,8 +98,9 @@ def test_crashes_lose_and_repeat_nothing(server: Server) -> None:
     print(f"KVORUM_CRASH_SEED={SEED}")
     choose = random.Random(SEED)
     delay = SyncDelay(server)
+    server.flags["enable-v2"] = "true"
     server.restart()
-    clients = clients_of(server)
+    clients, v2_clients = clients_of(server), V2Clients([server.address], SEED)
     try:
         for round_number in range(ROUNDS):
             delay.set_for_round(round_number, choose)
@@ -106,8 +108,12 @@ def test_crashes_lose_and_repeat_nothing(server: Server) -> None:
             print(f"round {round_number}: {crash(server, choose)}; {clients.acknowledged} acknowledged")
         under_load(clients, choose)
     finally:
-        last = clients.finish()
+        try:
+            v2_clients.finish()
+        finally:
+            last = clients.finish()
     verify(clients, [server], last)
+    v2_clients.verify()
 
 
 def replaced(server: Server, before: list[int]) -> bool:

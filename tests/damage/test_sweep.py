@@ -11,6 +11,7 @@ import shutil
 import subprocess
 from contextlib import closing, suppress
 from hashlib import sha256
+from http.client import IncompleteRead
 from random import Random
 
 import pytest
@@ -31,9 +32,11 @@ from tests.damage.faults import fingerprint, flip
 from tests.kvorum.utl.commands import LEASE, TOOLS, restore, save
 from tests.node.apply.shell import Lines
 from tests.seeds import rounds, seed
+from tests.v2 import V2
 
 CASES = rounds(16, "KVORUM_DAMAGES")
-FLAGS = {"front-workers": "1"}
+FLAGS = {"front-workers": "1", "enable-v2": "true"}
+V2_KEYS = [f"/d{n % 5}/e{n % 3}/k{n}" for n in range(60)]
 ALL = {"key": b"\0", "range_end": b"\0"}
 DAMAGES = ("flip", "truncate", "delete", "EIO")
 HISTORIES = ("restored", "killed", "never flushed")
@@ -54,6 +57,45 @@ def write(server, random):
             ]
             api(rpc.TxnRequest(success=[{"request_put": put} for put in puts]))
         api(rpc.DeleteRangeRequest(key=b"k010", range_end=b"k012"))
+    with V2(server.address) as v2:
+        for n, key in enumerate(random.sample(V2_KEYS, 40)):
+            ttl = "" if n % 4 else 10**6
+            assert v2.set(key, random.randbytes(100 if n % 5 else 1500).hex(), ttl=ttl).status in (200, 201)
+        assert v2.call("PUT", f"auth/roles/{(role := str(random.random()))}", json={"role": role}).status == 201
+        assert v2.set("/last", "").status in (200, 201)
+
+
+def v2_routes(address):
+    """The v2 routes that read, and those that write. Status 500 is an explicit error; any other is a result."""
+
+    def call(method, path, **params):
+        with V2(address) as v2:
+            response = v2.call(method, path, params)
+        if response.status == 500:
+            assert b"timed out" not in response.body, f"{path} hangs"
+            raise RefusedError(500, response.body.decode())
+        return response.status, response.headers["X-Etcd-Index"], re.sub(rb',"ttl":\d+', b"", response.body)
+
+    def watch():
+        last, events = int(call("GET", "keys/last")[1]), []
+        with V2(address) as v2, v2.open("keys", {"waitIndex": 4, "recursive": "true", "stream": "true"}) as stream:
+            while not events or events[-1].get("node", {}).get("modifiedIndex", last) < last:
+                if (event := stream.next()) is None or stream.status == 500:
+                    raise RefusedError(500, "the watch has ended")
+                events.append(event)
+        return events
+
+    reads = {
+        "v2 list": lambda: call("GET", "keys", recursive="true", sorted="true", quorum="true"),
+        "v2 get": lambda: [call("GET", f"keys{key}") for key in (*V2_KEYS[::4], "/d1", "/absent")],
+        "v2 roles": lambda: call("GET", "auth/roles"),
+        "v2 watch": watch,
+    }
+    writes = {
+        "v2 swap": lambda: [call("PUT", f"keys{key}", prevValue="other") for key in V2_KEYS[::7]],
+        "v2 delete": lambda: [call("DELETE", "keys/d2", recursive="true"), call("GET", "keys", recursive="true")],
+    }
+    return reads, writes
 
 
 def routes(api, revision):
@@ -80,7 +122,9 @@ def routes(api, revision):
         return call(rpc.RangeRequest(**ALL))
 
     compare = rpc.Compare(**ALL, target="VERSION", result="LESS", version=3)
+    v2_reads, v2_writes = v2_routes(api.address)
     return {
+        **v2_reads,
         "range": lambda: call(rpc.RangeRequest(**ALL)),
         "descending": lambda: call(rpc.RangeRequest(**ALL, sort_order="DESCEND", serializable=True)),
         "count": lambda: call(rpc.RangeRequest(**ALL, count_only=True)),
@@ -97,6 +141,7 @@ def routes(api, revision):
         "compact": lambda: after(rpc.CompactionRequest(revision=revision)),
         "defragment": lambda: after(rpc.DefragmentRequest()),
         "delete": lambda: call(rpc.DeleteRangeRequest(**ALL, prev_kv=True)),
+        **v2_writes,
     }
 
 
@@ -146,6 +191,7 @@ class Original:
                 self.results = {name: read() for name, read in routes(api, self.revision).items()}
         self.rows = restored_rows(self.data_dir)
         assert len(self.rows[b"key"]) == len(self.results["watch"])
+        assert self.results["v2 list"][0] == 200 and len(self.results["v2 watch"]) > 40 and self.rows[b"kvorum_v2"]
         self.files = {}
         member = self.data_dir / "member"
         for path in sorted(path.relative_to(member) for path in member.rglob("*") if path.is_file()):
@@ -189,7 +235,7 @@ def failed_routes(server, original):
             except ApiError as error:
                 assert error.status.code != Code.DEADLINE_EXCEEDED, f"{name} hangs"
                 failed.append(name)
-            except (RefusedError, ConnectionError):
+            except (RefusedError, ConnectionError, IncompleteRead):
                 failed.append(name)
             else:
                 assert is_right, f"{name} returned wrong data"

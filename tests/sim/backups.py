@@ -6,15 +6,23 @@ through the front: it arrives whole.
 
 from __future__ import annotations
 
+import json
 import tempfile
 
-from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
+from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED, V2_BUCKET
+from kvorum.node.apply.v2.listing import Listing
+from kvorum.node.apply.v2.restore import restore_tree
+from kvorum.node.apply.v2.rows import ROOT
+from kvorum.node.apply.v2.tree import Tree
 from kvorum.node.backup.reader import BackupDatabase
+from kvorum.node.links.v2 import EVENT, RECURSIVE, Action, Request
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
+from tests.linearizability import v2
 from tests.linearizability.history import Operation, Session
 from tests.sim.clients import Client, Servers, some_front
 from tests.sim.cluster import Broken
+from tests.sim.database import DatabaseFiles, SimulatedDatabase
 from tests.sim.member import Generation
 
 ROW_BYTES = 17
@@ -35,6 +43,7 @@ class Snapshot:
             database = BackupDatabase(file.fileno())
             rows = list(database.rows(b"key"))
             marks = dict(database.rows(b"meta"))
+            self.v2_rows = list(database.rows(V2_BUCKET))
             self.leases = {int.from_bytes(row, "big") for row, _ in database.rows(b"lease")}
         self.compacted = max(
             (int.from_bytes(marks[name][:8], "big") for name in (FINISHED, SCHEDULED) if name in marks), default=0
@@ -100,3 +109,20 @@ class BackupClient(Client):
         found.header.revision = snapshot.revision
         session = Session(generation.member.id, generation.number)
         self.servers.history.operations.append(Operation(began_s, self.scheduler.now_s, session, EVERYTHING, found))
+        if generation.world.settings.v2:
+            self._compare_v2(began_s, snapshot)
+
+    def _compare_v2(self, began_s: float, snapshot: Snapshot) -> None:
+        """To the checker the restored tree is a listing, and its event window a watch."""
+        database = SimulatedDatabase(DatabaseFiles())
+        restore_tree(snapshot.v2_rows, database, 0)
+        tree = Tree(database)
+        listing = Listing(database, b"", Request(Action.GET, flags=RECURSIVE), ROOT, is_sliced=False).step(1 << 20)
+        read = v2.Operation(v2.EVERYTHING, began_s, self.scheduler.now_s, tree.state.index, json.loads(listing))
+        watch = v2.Watch("", True, tree.window.oldest)
+        for packed in tree.window.events_from(watch.start):
+            event = json.loads(packed[EVENT.size + EVENT.unpack_from(packed)[2] :])
+            if watch.covers(event["node"]["key"]):
+                watch.events.append(event)
+        self.servers.v2.operations.append(read)
+        self.servers.v2.watches.append(watch)

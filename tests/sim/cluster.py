@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import traceback
 import zlib
 from collections import deque
@@ -19,6 +20,7 @@ from kvorum.pb.internal_pb2 import Founding
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import HashKVResponse, Member
 from kvorum.telemetry.log import Level
+from tests.linearizability import v2
 from tests.linearizability.history import History, Operation, Revision
 from tests.sim.clock import Scheduler
 from tests.sim.member import Settings, SimulatedMember, member_config
@@ -41,6 +43,7 @@ class Cluster:
         self.settings = settings
         self.cluster_id = 7
         self.history = History()
+        self.v2 = v2.History()
         self.pending: dict[int, Operation] = {}
         """Operations under way, by the identity of their call."""
         self.busy = False
@@ -123,6 +126,13 @@ class Cluster:
                 for is_delete, key, kv, _ in changes
             )
             known.append(Revision(number, made, self.scheduler.now_s))
+
+    def on_v2_event(self, member: int, index: int, event: bytes, executed_s: float) -> None:
+        """See World. As with revisions, the first store decides."""
+        found = json.loads(event)
+        known, _ = self.v2.log.setdefault(index, (found, executed_s))
+        if found != known:
+            raise Broken(f"v2: member {member:x} has at index {index} {found}, others have {known}")
 
     def on_entries(self, member: int, frame: bytes) -> None:
         """See World. State machine safety: at one index all members apply the same entry (Raft paper, figure 3)."""

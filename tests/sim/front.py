@@ -18,6 +18,7 @@ from kvorum.node.front.member import Limits, Member, guarded
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance
 from kvorum.node.front.services.auth import Authenticator
+from kvorum.node.front.v2.routes import V2Routes
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import BACKUP, BACKUP_ASK, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
@@ -201,6 +202,8 @@ class SimulatedFront:
             **maintenance.unary(self.member, states),
             **cluster.unary(self.member, max_learners=config.max_learners, unix_s=lambda: 1.7e9 + scheduler.now_s),
         }
+        self.v2 = V2Routes(config, self.member, passwords, self.unary, states, lambda: int(scheduler.now_s * 1e9))
+        self.calls.on_v2_event = self.v2.watches.on_event
         self.deliveries = Deliveries(
             self.member,
             send=links.send,

@@ -45,6 +45,7 @@ class _ObservedStore(Store):
     report: Callable[[list[StoreEvent]], None]
     work: Callable[[], None]
     """Passes the time that a slow request takes."""
+    report_v2: Callable[[], None] | None = None
 
     def delete_range(self, request: bytes) -> bytes:
         if SLOW in request:
@@ -56,6 +57,8 @@ class _ObservedStore(Store):
             super().commit(cursor)
         finally:
             self.report(self._events)
+            if self.report_v2 is not None:
+                self.report_v2()
 
     def take_events(self) -> list[StoreEvent]:
         self.report(self._events)

@@ -13,6 +13,8 @@ from kvorum.node.apply.machine import lessor, state_machine
 from kvorum.node.apply.maintenance import auto_compaction
 from kvorum.node.apply.mvcc import engine, migration
 from kvorum.node.apply.reads import sliced
+from kvorum.node.apply.v2 import machine as v2_machine
+from kvorum.node.apply.v2 import tree, window
 from kvorum.node.apply.writes import flusher
 from kvorum.node.front.dispatch import calls
 from kvorum.node.front.watch import deliveries as watch_deliveries
@@ -46,6 +48,12 @@ _CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
 )
 """By module: a constant, and what it may be in a run."""
 
+_V2_CHOICES: tuple[tuple[Any, str, tuple[Any, ...]], ...] = (
+    (window, "WINDOW_INDEXES", (20, 1000)),
+    (tree, "SWEEP_COST", (tree.DIRECTORY_COST + 1, 1 << 20)),
+    (v2_machine, "SMALL_ROWS", (2, 1000)),
+)
+
 _ALWAYS: tuple[tuple[Any, str, Any], ...] = (
     (lessor, "CHECKPOINT_S", 0.5),
     (engine, "LARGE_BYTES", 20),
@@ -55,13 +63,14 @@ _ALWAYS: tuple[tuple[Any, str, Any], ...] = (
 
 
 @contextmanager
-def small_limits(random: Random, *, fast_syncs: bool = False) -> Iterator[None]:
+def small_limits(random: Random, *, fast_syncs: bool = False, v2: bool = False) -> Iterator[None]:
     """Draws all of them, for as long as it is entered. With `fast_syncs` the paths for fast disks stay enabled."""
-    kept = [(module, name, getattr(module, name)) for module, name, _ in (*_CHOICES, *_ALWAYS)]
+    choices = (*_CHOICES, *(_V2_CHOICES if v2 else ()))
+    kept = [(module, name, getattr(module, name)) for module, name, _ in (*choices, *_ALWAYS)]
     watch_module: Any = watch_process
     watch_registry = watch_module.Registry
     try:
-        for module, name, values in _CHOICES:
+        for module, name, values in choices:
             setattr(module, name, random.choice(values[1:] if fast_syncs and name == "FAST_SYNC_S" else values))
         for module, name, value in _ALWAYS:
             setattr(module, name, value)

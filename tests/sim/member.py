@@ -65,6 +65,9 @@ class World(Protocol):
     def on_revisions(self, member: int, revisions: list[StoreEvent]) -> None:
         """A member's store has committed these."""
 
+    def on_v2_event(self, member: int, index: int, event: bytes, executed_s: float) -> None:
+        """A member's store has committed this index of the v2 tree."""
+
     def on_entries(self, member: int, frame: bytes) -> None:
         """A member's apply was given these."""
 
@@ -100,6 +103,8 @@ class Settings:
     fsync: bool = True
     lease_checkpoints: bool = False
     """What is left of leases is logged, and the next leader goes on from there."""
+    v2: bool = False
+    """Some clients use the v2 API."""
 
 
 def base_config() -> Config:
@@ -313,6 +318,8 @@ class Generation:
         self._close_apply = process.close
         process._backups._files = self.member.disk.databases
         process._backups._write = partial(SimulatedBackup, self.member.disk.databases)
+        if self.world.settings.v2:
+            self._observe_v2(process._machine.load_v2().tree)
         process.start()
         member = self.member
 
@@ -343,6 +350,22 @@ class Generation:
 
         worker.turn = turn
         worker.wake()
+
+    def _observe_v2(self, tree: Any) -> None:
+        """Reports the event of each index, also of refreshes, when the store commits it."""
+        advance = tree._advance
+        executed: list[tuple[int, bytes, float]] = []
+
+        def observed(flags: int | None, path: bytes, event: bytes) -> None:
+            advance(flags, path, event)
+            executed.append((tree.state.index, event, self.scheduler.now_s))
+
+        def report() -> None:
+            while executed:
+                self.world.on_v2_event(self.member.id, *executed.pop(0))
+
+        tree._advance = observed
+        cast(Any, self.store).report_v2 = report
 
     def _begin_watch(self) -> None:
         worker = self.watch
@@ -483,5 +506,6 @@ def member_config(base: Config, settings: Settings, name: str) -> Config:
         auto_compaction=AutoCompaction(CompactionMode.REVISION, 0.0, settings.auto_compaction_revisions),
         quota_backend_bytes=settings.quota_bytes,
         watch_progress_notify_interval_s=2.0,
+        enable_v2=settings.v2,
         feature_gates=base.feature_gates | ({"LeaseCheckpoint"} if settings.lease_checkpoints else set()),
     )

@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
+from tests.linearizability import v2 as v2_model
 from tests.linearizability.check import check
 from tests.linearizability.history import Operation, Session
 from tests.sim.administrator import Administrator, Caretaker
@@ -22,6 +23,7 @@ from tests.sim.member import CLOCK_ERROR, Settings, SimulatedMember, base_config
 from tests.sim.network import VotedTwice
 from tests.sim.trouble import Theme, Trouble
 from tests.sim.users import Registrar, users_of
+from tests.sim.v2_clients import V2Client, V2Watcher, compare_v2_snapshot, settle_v2
 from tests.sim.watchers import WatchClient
 
 PROBE_S = 20.0
@@ -71,15 +73,17 @@ def settings_of(random: Random) -> Settings:
     )
 
 
-def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outcome:
-    """Runs a seed to its end, or to the first fault. The seed decides the theme, too, unless it is given."""
+def run(seed: int, *, traced: bool = False, theme: Theme | None = None, v2: bool | None = None) -> Outcome:
+    """Runs a seed to its end, or to the first fault. Unless they are given, it also decides the theme and whether some
+    clients use the v2 API."""
+    v2 = seed % 3 != 1 if v2 is None else v2
     shape = Random(f"shape of {seed}")
     if theme is None:
         draw = shape.random()
         theme = Theme.ELECTIONS if draw < 0.1 else Theme.MEMBERS if draw < 0.2 else Theme.ANYTHING
         if draw > 0.95:
             theme = Theme.POWER
-    settings = replace(settings_of(shape), lease_checkpoints=seed % 2 == 0)
+    settings = replace(settings_of(shape), lease_checkpoints=seed % 2 == 0, v2=v2)
     size = shape.choice((1, 2, 3, 3, 3, 3, 5))
     if theme is Theme.ELECTIONS:
         settings = replace(settings, pre_vote=False)
@@ -93,10 +97,14 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outco
     clients, watchers = _people(cluster, shape, theme)
     if seed % 4 == 3 and theme is not Theme.ELECTIONS:
         clients += [BackupClient(cluster, 700), BackupClient(cluster, 701)]
+    v2_watchers: list[V2Watcher] = []
+    if v2:
+        clients += [V2Client(cluster, 800), V2Client(cluster, 801)]
+        v2_watchers = [V2Watcher(cluster, 900, *watched) for watched in shape.sample(v2_model.WATCHED, 2)]
     problems: list[str] = []
     try:
-        with small_limits(shape, fast_syncs=theme is Theme.POWER):
-            _play(cluster, shape, theme, clients, watchers)
+        with small_limits(shape, fast_syncs=theme is Theme.POWER, v2=v2):
+            _play(cluster, shape, theme, clients, watchers, v2_watchers)
     except (Broken, VotedTwice) as error:
         problems.append(str(error))
     cluster.history.operations += cluster.pending.values()
@@ -105,18 +113,20 @@ def run(seed: int, *, traced: bool = False, theme: Theme | None = None) -> Outco
         anything = CompactionRequest(revision=1 << 62)
         cluster.history.operations.append(Operation(0.0, inf, Session(0, 0), anything, None))
     problems += check(cluster.history, clock_error=2 * CLOCK_ERROR)
+    if not problems:  # the log of an aborted run may lack acknowledged writes
+        problems += v2_model.check(cluster.v2)
     history = cluster.history
     return Outcome(
         seed,
         cluster.scheduler.now_s,
         cluster.scheduler.events,
-        len(history.operations),
+        len(history.operations) + len(cluster.v2.operations),
         sum(operation.outcome is not None for operation in history.operations),
         len(history.revisions),
         sum(len(watch.received) for watch in history.watches),
         cluster.crashes,
         len(cluster.terms),
-        zlib.crc32("".join(map(str, history.operations)).encode()),
+        zlib.crc32("".join(map(str, (*history.operations, *cluster.v2.operations))).encode()),
         tuple(problems),
         tuple(cluster.trace),
     )
@@ -141,11 +151,18 @@ def _people(cluster: Cluster, shape: Random, theme: Theme) -> tuple[list[Client]
     return clients, [WatchClient(cluster, 200 + number) for number in range(shape.choice((1, 3)))]
 
 
-def _play(cluster: Cluster, shape: Random, theme: Theme, clients: list[Client], watchers: list[WatchClient]) -> None:
+def _play(
+    cluster: Cluster,
+    shape: Random,
+    theme: Theme,
+    clients: list[Client],
+    watchers: list[WatchClient],
+    v2_watchers: list[V2Watcher],
+) -> None:
     scheduler = cluster.scheduler
     cluster.start_all()
-    for watcher in watchers:
-        watcher.begin()
+    for one in (*watchers, *v2_watchers):
+        one.begin()
     for _ in range(shape.choice((1, 2, 3))):
         cluster.note(0, "clients begin")
         cluster.busy = True
@@ -154,6 +171,8 @@ def _play(cluster: Cluster, shape: Random, theme: Theme, clients: list[Client], 
         for client in clients:
             if isinstance(client, SlowClient):
                 client.think_s = 2.0
+            elif isinstance(client, V2Client):
+                client.think_s = 0.2 if theme is Theme.ELECTIONS else shape.choice((0.03, 0.1))
             elif theme is Theme.POWER and isinstance(client, KvClient):
                 client.think_s = 0.02
             elif not isinstance(client, Administrator | Caretaker | Registrar | BackupClient):
@@ -168,15 +187,20 @@ def _play(cluster: Cluster, shape: Random, theme: Theme, clients: list[Client], 
         cluster.busy = False
         for watcher in watchers:
             watcher.restless = False
-        _settle(cluster, watchers)
+        _settle(cluster, watchers, v2_watchers)
     check_one_bad_disk(cluster)
     quiet = Quiet(cluster)
     if not scheduler.run_until(scheduler.now_s + SETTLE_S, quiet):
         raise Broken(f"the cluster did not settle after a bad disk: {quiet.why()}")
     cluster.compare()
+    if v2_watchers:
+        settle_v2(cluster, v2_watchers)
+        compare_v2_snapshot(cluster)
+        for v2_watcher in v2_watchers:
+            v2_watcher.watch.complete = True
 
 
-def _settle(cluster: Cluster, watchers: list[WatchClient]) -> None:
+def _settle(cluster: Cluster, watchers: list[WatchClient], v2_watchers: list[V2Watcher]) -> None:
     """Nothing bad happens any more, and nobody asks for anything: all must come to the same, and soon."""
     scheduler = cluster.scheduler
     until_s = scheduler.now_s + SETTLE_S
@@ -189,6 +213,8 @@ def _settle(cluster: Cluster, watchers: list[WatchClient]) -> None:
             raise Broken(f"{cluster.leases()} leases that nobody keeps alive do not end")
         cluster.meet_all()
         scheduler.run_until(scheduler.now_s + 1.0, lambda: cluster.leases() == 0)
+    if v2_watchers:
+        settle_v2(cluster, v2_watchers)
     _probe(cluster)
     if not scheduler.run_until(until_s, Quiet(cluster)):
         raise Broken("the cluster did not settle after a put")

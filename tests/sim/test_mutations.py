@@ -16,8 +16,12 @@ from kvorum.node.apply.mvcc.database import Database, Position
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.reads import dispatch
 from kvorum.node.apply.snapshots import backups
+from kvorum.node.apply.v2.tree import Tree
+from kvorum.node.apply.v2.window import Window
 from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
+from kvorum.node.front.v2 import calls as v2_calls
+from kvorum.node.front.v2.watches import Watches
 from kvorum.node.raft.core import follower
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import HardState
@@ -180,6 +184,26 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
     patch.setattr(AuthStore, "_is_good", lambda self, name, revision: name in self._users)
 
 
+def v2_reads_ignore_quorum(patch: Patch) -> None:
+    patch.setattr(v2_calls, "LINEARIZABLE", 0)
+
+
+def v2_keys_expire_early(patch: Patch) -> None:
+    needs_sweep, sweep = Tree.needs_sweep, Tree.sweep
+    patch.setattr(Tree, "needs_sweep", lambda self, now_ns: needs_sweep(self, now_ns + 200_000_000))
+    patch.setattr(Tree, "sweep", lambda self, now_ns: sweep(self, now_ns + 200_000_000))
+
+
+def v2_window_is_empty_after_a_restart(patch: Patch) -> None:
+    load = Window.__init__
+    patch.setattr(Window, "__init__", lambda self, *state: load(self, *state) or self._entries.clear())
+
+
+def v2_watches_miss_the_removal_of_a_parent(patch: Patch) -> None:
+    add = Watches.add
+    patch.setattr(Watches, "add", lambda self, watch, exists: add(self, watch, exists=False))
+
+
 @pytest.mark.parametrize(
     ("plant", "theme", "first"),
     [
@@ -202,6 +226,10 @@ def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
         (remembers_rights_that_were_taken, Theme.ANYTHING, 2),
         (takes_tokens_from_before_a_new_password, Theme.ANYTHING, 2),
         (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 3),
+        (v2_reads_ignore_quorum, Theme.ANYTHING, 2),
+        (v2_keys_expire_early, Theme.ANYTHING, 2),
+        (v2_window_is_empty_after_a_restart, Theme.ANYTHING, 2),
+        (v2_watches_miss_the_removal_of_a_parent, Theme.ANYTHING, 6),
     ],
 )
 def test_a_planted_fault_is_found(
@@ -210,7 +238,7 @@ def test_a_planted_fault_is_found(
     """Any seeds would do. `first` saves time: it showed the fault when it was written down."""
     plant(monkeypatch)
     for seed in range(first, first + SEEDS[theme]):
-        outcome = run(seed, theme=theme)
+        outcome = run(seed, theme=theme, v2=plant.__name__.startswith("v2_"))
         # A safety bug may also stall writes, but it must be found by a safety check.
         if outcome.problems and (STALLED in outcome.problems[0]) == (plant is keeps_leading_with_a_hung_disk):
             print(f"{plant.__name__}: seed {seed}: {outcome.problems[0][-300:]}")
