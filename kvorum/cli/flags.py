@@ -44,6 +44,8 @@ class Flag(NamedTuple):
 BOOL: Final = "bool"
 STRING: Final = "string"
 STRINGS: Final = "strings"
+REPEATED: Final = "stringArray"
+"""A list with one item per occurrence of the flag, so an item may contain commas."""
 INT: Final = "int"
 UINT: Final = "uint"
 UINT32: Final = "uint32"
@@ -89,7 +91,7 @@ class ParsedFlags:
     def put(self, flag: Flag, value: str) -> None:
         """Parse and set a flag's value. Raises ValueError."""
         read = read_value(flag.kind, value)
-        if flag.kind == STRINGS and flag.name in self.changed:
+        if flag.kind in (STRINGS, REPEATED) and flag.name in self.changed:
             read = (*self._values[flag.name], *read)
         self._values[flag.name] = read
         self.changed.add(flag.name)
@@ -171,6 +173,8 @@ def read_value(kind: str, value: str) -> Any:
         return value in _TRUE
     if kind == STRINGS:
         return _items(value)
+    if kind == REPEATED:
+        return (value,)
     if kind == INT:
         return read_int(value, -INT64_MAX - 1, INT64_MAX, "ParseInt")
     if kind in (UINT, UINT32):

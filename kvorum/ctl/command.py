@@ -1,5 +1,7 @@
 """The entry point of `kvorumctl`."""
 
+import os
+
 from kvorum.cli.commands import main as run
 from kvorum.ctl.commands import ROOT
 from kvorum.runtime.lazy_imports import defer_unused_imports
@@ -8,7 +10,12 @@ from kvorum.runtime.lazy_imports import defer_unused_imports
 def main() -> None:
     """Run the process's command line; does not return."""
     defer_unused_imports()
-    run(ROOT)
+    if (os.environ.get("KVORUMCTL_API") or os.environ.get("ETCDCTL_API")) == "2":
+        from kvorum.ctl.v2 import commands, main
+
+        run(commands.ROOT, main.run)
+    else:
+        run(ROOT)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from typing import Final
 from kvorum.cli import completion
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import DURATION, INT, STRINGS, Flag, number, switch, text
-from kvorum.ctl.operator_commands import KEYSPACE, REPLICA
+from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
 
 _S: Final = 1_000_000_000
 
@@ -397,6 +397,7 @@ ROOT: Final = Command(
         ),
         REPLICA,
         KEYSPACE,
+        MIGRATE,
         _group(
             "check",
             "Check the cluster's performance and memory usage.",

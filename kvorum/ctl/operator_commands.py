@@ -1,14 +1,14 @@
-"""The commands `kvorumctl replica` and `kvorumctl keyspace`, with their flags."""
+"""The commands `kvorumctl replica`, `kvorumctl keyspace` and `kvorumctl migrate`, with their flags."""
 
 from typing import Final
 
 from kvorum.cli.commands import Command
-from kvorum.cli.flags import STRINGS, Flag, duration, number, switch, text
+from kvorum.cli.flags import REPEATED, STRINGS, Flag, duration, number, switch, text
 
 
-def _cluster(flag: str, role: str) -> tuple[Flag, ...]:
+def _cluster(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tuple[Flag, ...]:
     return (
-        Flag(flag, STRINGS, (), f"Comma-separated gRPC endpoints of the {role}'s members."),
+        Flag(flag, STRINGS, (), f"Comma-separated {endpoints} of the {role}'s members."),
         text(f"{flag}-cacert", f"CA bundle for verifying the {role}'s certificates."),
         text(f"{flag}-cert", f"TLS client certificate file for the {role} (mTLS)."),
         text(f"{flag}-key", f"TLS private key file for --{flag}-cert."),
@@ -127,4 +127,21 @@ KEYSPACE: Final = Command(
             switch("abort", "Undo an interrupted move, and delete its copy at the target."),
         ),
     ),
+)
+
+MIGRATE: Final = Command(
+    "migrate",
+    "Copy the v2 keys of a running etcd or kvorum to the cluster at --endpoints.",
+    "kvorum.ctl.migrate.command:migrate",
+    flags=(
+        *_cluster("source", "source", "client URLs"),
+        text("into", "Target API (required): v2 keeps the tree; v3 makes keys with leases.", values=("v2", "v3")),
+        text("dest-prefix", "Prefix for the v3 keys, which otherwise are the v2 paths."),
+        Flag("hidden", REPEATED, (), "Path of a hidden key or directory to copy too; repeat the flag for several."),
+        switch("overwrite", "Replace keys that exist in the target with another value or TTL."),
+        switch("allow-replaced", "Copy names and values with U+FFFD, which may stand for invalid UTF-8."),
+        switch("dry-run", "Compare with the target and report, but write nothing."),
+    ),
+    more="Exits with 1 if something was not copied or the source changed. A rerun skips the nodes already present.",
+    formats=("simple", "json"),
 )

@@ -57,7 +57,7 @@ class Session:
         """`patient` disables the timeout unless --command-timeout is set explicitly."""
         self.given = call.given
         self.command = call.command
-        flags = flags_of(call.path[:-1]) + [flag for flag in OTHER_CLUSTER if flag in call.command.flags]
+        flags = flags_of(call.path[:-1]) + [flag for flag in OTHER_CLUSTER if flag.name in call.given.flags]
         for warning in apply_environment(self.given, flags, os.environ):
             sys.stderr.write(f"Warning: {warning}\n")
         self.format: str = self.given["write-out"]

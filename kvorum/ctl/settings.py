@@ -19,7 +19,7 @@ TIME_OUT: Final = "context deadline exceeded"
 """etcdctl's error when --command-timeout expires."""
 
 OTHERS: Final = ("API", "WATCH_KEY", "WATCH_RANGE_END")
-"""Variables without a flag: API is obsolete, and `watch` reads the others."""
+"""Variables without a flag: API selects the v2 or v3 commands, and `watch` reads the others."""
 
 
 def variable(flag: Flag, prefix: str = PREFIXES[0]) -> str:

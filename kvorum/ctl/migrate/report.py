@@ -1,0 +1,68 @@
+"""The report of `migrate`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from kvorum.cli.quoting import quoted
+from kvorum.ctl.migrate.plan import Done, Outcome, Problem, Reason
+
+EXAMPLES: Final = 20
+"""The names shown for each reason. The JSON report has all."""
+
+
+class Report:
+    """The outcomes so far."""
+
+    def __init__(self, index: int, *, dry_run: bool) -> None:
+        self.index = index
+        self.final_index: int | None = None
+        """The source's index after the copy; None if the copy did not finish."""
+        self.dry_run = dry_run
+        self.counts = dict.fromkeys(Done, 0)
+        self.problems: list[Problem] = []
+
+    def add(self, outcomes: Iterable[Outcome]) -> None:
+        for outcome in outcomes:
+            if isinstance(outcome, Problem):
+                self.problems.append(outcome)
+            else:
+                self.counts[outcome] += 1
+
+    @property
+    def source_changed(self) -> bool:
+        return self.final_index not in (None, self.index)
+
+    def _by_reason(self) -> list[tuple[Reason, list[Problem]]]:
+        ordered = sorted(self.problems, key=lambda problem: problem.name)
+        return [(reason, found) for reason in Reason if (found := [one for one in ordered if one.reason is reason])]
+
+    def text(self) -> str:
+        lines = [
+            f"{'Would copy' if self.dry_run else 'Copied'}: {self.counts[Done.COPIED]}, already present: "
+            f"{self.counts[Done.PRESENT]}, not copied: {len(self.problems)} (source index {self.index})"
+        ]
+        for reason, problems in self._by_reason():
+            lines.append(f"Not copied ({len(problems)}): {reason.value}")
+            lines += [f"  {quoted(one.name)}{': ' * bool(one.detail)}{one.detail}" for one in problems[:EXAMPLES]]
+            if len(problems) > EXAMPLES:
+                lines.append(f"  and {len(problems) - EXAMPLES} more; -w json lists all")
+        if self.source_changed:
+            lines.append(f"The source changed during the copy: its index went from {self.index} to {self.final_index}.")
+        lines.append("Hidden nodes, whose names start with _, cannot be listed: only those in --hidden are included.")
+        return "\n".join(lines) + "\n"
+
+    def fields(self) -> dict[str, Any]:
+        return {
+            "dry_run": self.dry_run,
+            "finished": self.final_index is not None,
+            "source_index": self.index,
+            "source_changed": self.source_changed,
+            **{done.value: count for done, count in self.counts.items()},
+            "not_copied": [
+                {"name": one.name, "reason": reason.name.lower(), "detail": one.detail}
+                for reason, problems in self._by_reason()
+                for one in problems
+            ],
+        }

@@ -1,0 +1,303 @@
+"""An HTTP client for the v2 API, with failover. A write that may have been applied is never sent again."""
+
+from __future__ import annotations
+
+import http.client
+import posixpath
+import socket
+import ssl
+import time
+from base64 import b64encode
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import quote, urlencode
+
+import orjson
+
+from kvorum.cli.commands import reason
+from kvorum.cli.quoting import quoted
+from kvorum.client.transport.endpoints import parse_endpoint
+from kvorum.ctl.settings import TIME_OUT, Tls, User
+from kvorum.ctl.v2.responses import Event, Response, V2Error
+from kvorum.net.tcp_keepalive import keep_alive
+from kvorum.runtime.platforms import unix_family
+from kvorum.urls import split_host_port
+from kvorum.wire.tls import client_context
+
+RESPONSE_BYTES: Final = 2**31 - 1
+"""The default limit of a response body, as for v3: a listing holds a whole subtree."""
+
+MAYBE_APPLIED: Final = "The write may have been applied: check before you retry."
+
+Fields = Mapping[str, str | bytes | int]
+
+
+class Unavailable(V2Error):
+    """No endpoint served the request. `reasons` has one entry per attempt."""
+
+    def __init__(self, failures: Sequence[_Failed], *, timed_out: bool, maybe_applied: bool) -> None:
+        reasons = [str(failure) for failure in failures]
+        numbered = [f"error #{number}: {text}\n" for number, text in enumerate(reasons)]
+        text = "; ".join(["client: etcd cluster is unavailable or misconfigured", *numbered]) + "\n" + "".join(numbered)
+        super().__init__(TIME_OUT if timed_out else text)
+        self.reasons = reasons or [TIME_OUT]
+        self.was_rejected = not timed_out and any(failure.was_rejected for failure in failures)
+        self.hint = MAYBE_APPLIED if maybe_applied else ""
+
+
+class Endpoint(NamedTuple):
+    """`address` is `host:port` or `unix:PATH`, and `base` the path that precedes /v2."""
+
+    url: str
+    address: str
+    secure: bool
+    base: str = ""
+
+
+def endpoint(text: str, secure: bool = False) -> Endpoint:
+    """Parses a client URL. `secure` decides for one without a scheme. Raises ValueError."""
+    if text.startswith(("unix:", "unixs:")):
+        parsed = parse_endpoint(text)
+        return Endpoint(text, parsed.address, secure if parsed.secure is None else parsed.secure)
+    scheme, mark, rest = text.rpartition("://")
+    host, slash, base = rest.partition("/")
+    if mark and split_host_port(host) is None:
+        host += ":443" if scheme == "https" else ":80"
+    parsed = parse_endpoint(scheme + mark + host)
+    secure = secure if parsed.secure is None else parsed.secure
+    url = text.rstrip("/") if mark else f"{'https' if secure else 'http'}://{parsed.address}{slash}{base}"
+    return Endpoint(url, parsed.address, secure, quote((slash + base).rstrip("/"), safe="/%"))
+
+
+def tls_context(tls: Tls | None) -> ssl.SSLContext:
+    """Raises OSError for an unusable file."""
+    files = (tls.ca, tls.certificate, tls.key) if tls else ("", "", "")
+    ca, certificate, key = (Path(file) if file else None for file in files)
+    return client_context(ca=ca, certificate=certificate, key=key, verify=tls is None or tls.verify, alpn=["http/1.1"])
+
+
+def clean(key: str) -> str:
+    """The absolute form of a key, which cannot leave /v2/keys. A final slash stays, since permissions match it."""
+    path = posixpath.normpath("/" + key.lstrip("/"))
+    return path + "/" if key.endswith("/") and path != "/" else path
+
+
+class Request(NamedTuple):
+    """`path` is not yet escaped. The body is `form` or `json`."""
+
+    method: str
+    path: str
+    query: Fields | None = None
+    form: Fields | None = None
+    json: object = None
+
+    @property
+    def target(self) -> str:
+        query = urlencode(sorted((self.query or {}).items()), errors="surrogateescape")
+        return quote(self.path, safe="/:@$&+,=", errors="surrogateescape") + (f"?{query}" if query else "")
+
+    @property
+    def body(self) -> bytes | None:
+        if self.form is not None:
+            return urlencode(sorted(self.form.items()), errors="surrogateescape").encode()
+        try:
+            return None if self.json is None else orjson.dumps(self.json)
+        except orjson.JSONEncodeError:
+            raise V2Error("names and passwords must be UTF-8") from None
+
+
+def keys_request(method: str, key: str, query: Fields | None = None, form: Fields | None = None) -> Request:
+    """A request to /v2/keys."""
+    return Request(method, "/v2/keys" + clean(key), query, form)
+
+
+class Access(NamedTuple):
+    """A client's settings. Timeouts are in seconds, and None is unlimited."""
+
+    endpoints: tuple[Endpoint, ...]
+    context: Callable[[], ssl.SSLContext]
+    user: User | None = None
+    connect_s: float | None = None
+    headers_s: float | None = None
+    """Applies to one endpoint, and `total_s` to a request over all endpoints. Neither applies to a watch."""
+    total_s: float | None = None
+    server_name: str = ""
+    response_bytes: int = RESPONSE_BYTES
+    trace: Callable[[str], None] | None = None
+
+
+class _Failed(Exception):
+    """One attempt failed. `was_rejected` means a TLS or server error, as opposed to no connection or response."""
+
+    def __init__(self, text: str, *, was_sent: bool, was_rejected: bool = False) -> None:
+        super().__init__(text)
+        self.was_rejected = was_rejected
+        self.was_sent = was_sent
+
+
+class Client:
+    """For one thread. The endpoint that last responded is tried first.
+
+    With `reuse`, a connection serves consecutive requests. The member may close an idle one just as a write is sent,
+    which leaves the write in doubt, so this is only for callers that do not pause.
+    """
+
+    def __init__(self, access: Access, *, reuse: bool = False) -> None:
+        self.access = access
+        self.endpoints = list(access.endpoints)
+        self._reuse = reuse
+        self._open: tuple[http.client.HTTPConnection, socket.socket] | None = None
+        self._headers = {}
+        if access.user is not None:
+            credentials = ":".join(access.user).encode("utf-8", "surrogateescape")
+            self._headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
+
+    def close(self) -> None:
+        if self._open is not None:
+            for part in self._open:
+                part.close()
+            self._open = None
+
+    def keys(self, method: str, key: str, query: Fields | None = None, form: Fields | None = None) -> Event:
+        """Sends a request to /v2/keys. Raises V2Error."""
+        return self.send(keys_request(method, key, query, form)).event()
+
+    def send(
+        self, request: Request, *, on_waiting: Callable[[int], None] | None = None, any_status: bool = False
+    ) -> Response:
+        """Raises Unavailable; also for a status from 500, unless `any_status`.
+
+        `on_waiting` makes it a watch, and gets X-Etcd-Index when the headers arrive. The body is empty if the watch
+        ends or breaks after that.
+        """
+        total_s = None if on_waiting else self.access.total_s
+        deadline = None if total_s is None else time.monotonic() + total_s
+        failures: list[_Failed] = []
+        in_doubt = False
+        for _ in range(len(self.endpoints)):
+            if in_doubt or _has_passed(deadline):
+                break
+            try:
+                response = self._attempt(self.endpoints[0], request, deadline, on_waiting)
+                if response.status < 500 or any_status:
+                    return response
+                text = _server_error(self.endpoints[0], response)  # 501 is from a read-only proxy
+                raise _Failed(text, was_sent=response.status != 501, was_rejected=True)
+            except _Failed as error:
+                failures.append(error)
+                in_doubt = error.was_sent and request.method != "GET"
+                self.close()
+                self.endpoints.append(self.endpoints.pop(0))
+        raise Unavailable(failures, timed_out=_has_passed(deadline), maybe_applied=in_doubt)
+
+    def _attempt(
+        self, at: Endpoint, request: Request, deadline: float | None, on_waiting: Callable[[int], None] | None
+    ) -> Response:
+        body, headers, access = request.body, dict(self._headers), self.access
+        if body is not None:
+            headers["Content-Type"] = "application/" + ("json" if request.form is None else "x-www-form-urlencoded")
+        if access.trace is not None:  # without JSON bodies, which hold passwords
+            data = f" -d {quoted(body)}" if body and request.form else ""
+            access.trace(f"cURL Command: curl -X {request.method} {at.url}{request.target}{data}")
+        try:
+            connection, sock = self._open = self._open or self._connect(at, _left_s(deadline, access.connect_s))
+        except ssl.SSLError as error:
+            raise _Failed(_tls_error(at, error), was_sent=False, was_rejected=True) from None
+        except (OSError, UnicodeError) as error:
+            text = reason(error) if isinstance(error, OSError) else str(error)
+            step = "connect: " * isinstance(error, ConnectionRefusedError)
+            network = "dial " if at.address.startswith("unix:") else "dial tcp "
+            raise _Failed(f"{network}{at.address}: {step}{text}", was_sent=False) from None
+        is_waiting = is_reusable = False
+        try:
+            sock.settimeout(None if on_waiting else _left_s(deadline, access.headers_s))
+            connection.request(request.method, at.base + request.target, body, headers)
+            with connection.getresponse() as http_response:
+                status, index = http_response.status, int(http_response.getheader("X-Etcd-Index", "0"))
+                cluster_id = http_response.getheader("X-Etcd-Cluster-Id", "")
+                if on_waiting is not None and status == 200:
+                    is_waiting = True
+                    on_waiting(index)
+                content = self._read(http_response, sock, deadline, None if on_waiting else access.headers_s)
+                is_reusable = self._reuse and not http_response.will_close
+            return Response(status, content, index, cluster_id)
+        except (OSError, ValueError, http.client.HTTPException) as error:
+            if is_waiting:
+                return Response(200, b"")
+            if isinstance(error, ssl.SSLError):
+                raise _Failed(_tls_error(at, error), was_sent=True, was_rejected=True) from None
+            if isinstance(error, TimeoutError):
+                raise _Failed(f"client: endpoint {at.url} exceeded header timeout", was_sent=True) from None
+            raise _Failed(
+                f"{at.url}: {reason(error) if isinstance(error, OSError) else error!s}", was_sent=True
+            ) from None
+        finally:
+            if not is_reusable:
+                self.close()
+
+    def _read(
+        self, response: http.client.HTTPResponse, sock: socket.socket, deadline: float | None, idle_s: float | None
+    ) -> bytes:
+        content = bytearray()
+        while not response.isclosed():
+            sock.settimeout(_left_s(deadline, idle_s if deadline is None else None))
+            if not (piece := response.read1(1 << 20)):
+                break
+            content += piece
+            if len(content) > self.access.response_bytes:
+                raise V2Error(f"client: the response is larger than {self.access.response_bytes} bytes")
+        if response.length:
+            raise ConnectionError("unexpected EOF")
+        return bytes(content)
+
+    def _connect(self, at: Endpoint, timeout_s: float | None) -> tuple[http.client.HTTPConnection, socket.socket]:
+        """Nothing of a request has been sent if this fails."""
+        is_unix = at.address.startswith("unix:")
+        host, port = (None if is_unix else split_host_port(at.address)) or ("localhost", "80")
+        sock = socket.socket(unix_family()) if is_unix else socket.create_connection((host, int(port)), timeout_s)
+        try:
+            sock.settimeout(timeout_s)
+            if is_unix:
+                sock.connect(at.address.removeprefix("unix:"))
+            else:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                keep_alive(sock)  # a watch has no other sign of life
+            if at.secure:
+                sock = self.access.context().wrap_socket(sock, server_hostname=self.access.server_name or host)
+            connection = http.client.HTTPConnection(host, int(port))
+        except BaseException:
+            sock.close()
+            raise
+        connection.sock = sock
+        return connection, sock
+
+
+def _has_passed(deadline: float | None) -> bool:
+    return deadline is not None and time.monotonic() >= deadline
+
+
+def _left_s(deadline: float | None, most_s: float | None) -> float | None:
+    """Raises TimeoutError after the deadline."""
+    if deadline is None:
+        return most_s
+    if (left_s := deadline - time.monotonic()) <= 0:
+        raise TimeoutError("timed out")
+    return left_s if most_s is None else min(left_s, most_s)
+
+
+def _tls_error(at: Endpoint, error: ssl.SSLError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{at.url}: tls: certificate verify failed: {error.verify_message}"
+    return f"{at.url}: tls: {(getattr(error, 'reason', None) or str(error)).lower().replace('_', ' ')}"
+
+
+def _server_error(at: Endpoint, response: Response) -> str:
+    """etcdctl reports every 500 as a missing leader, which hides such causes as a full database."""
+    try:
+        data = response.json()
+        cause = isinstance(data, dict) and (data.get("cause") or data.get("message"))
+    except V2Error:
+        cause = None
+    name = http.client.responses.get(response.status, response.status)
+    return f"client: etcd member {at.url} returns server error [{name}]" + (f": {cause}" if cause else "")

@@ -1,0 +1,66 @@
+"""Runs a v2 command line, with the v2 etcdctl's usage errors and exit codes."""
+
+import sys
+from collections.abc import Sequence
+from typing import Final, NoReturn
+
+from kvorum import __version__
+from kvorum.cli import go_flags, help
+from kvorum.cli.commands import (
+    COMPLETE,
+    EXIT_FAILED,
+    Command,
+    CommandFailed,
+    Invocation,
+    UnknownCommand,
+    handler,
+)
+from kvorum.cli.flags import BadFlag
+from kvorum.ctl.v2.commands import ALIASES
+
+EXIT_UNKNOWN_COMMAND: Final = 3
+
+
+def run(root: Command, words: Sequence[str]) -> int:
+    """Run a command line and return the exit code. Unlike in v3, a failure's text includes its prefix, if any."""
+    if words[:1] == [COMPLETE]:
+        from kvorum.cli.completion import complete
+
+        return complete(root, words[1:])
+    try:
+        call, wants_help = go_flags.read(root, words, ALIASES)
+        if call.given["version"]:
+            print(f"{root.name} version: {__version__}\nAPI version: 2")
+        elif wants_help or not call.command.run:
+            print(_page(call.path), end="")
+        else:
+            return handler(call.command)(call) or 0
+    except UnknownCommand as error:
+        return _say(f"No help topic for '{error}'\nThe v3 commands need ETCDCTL_API=3.", EXIT_UNKNOWN_COMMAND)
+    except BadFlag as error:
+        return _say(f"{error}\nRun '{root.name} --help' for usage.", EXIT_FAILED)
+    except CommandFailed as error:
+        return _say(f"{error.text}\n{error.hint}" if error.hint else error.text, error.code)
+    return 0
+
+
+def _page(path: Sequence[Command]) -> str:
+    command = path[-1]
+    parts = [f"{text}\n" for text in (command.help, command.more) if text] + [help.usage(path)]
+    if len(path) == 1:
+        parts.append(f"Global flags, which go before the command:\n{help.options(command.flags)}")
+    return "\n".join(parts)
+
+
+def _say(text: str, code: int) -> int:
+    sys.stdout.flush()
+    print(text, file=sys.stderr, flush=True)
+    return code
+
+
+def backup(_call: Invocation) -> NoReturn:
+    """Runs `backup`."""
+    raise CommandFailed(
+        "Error:  backup is not supported, because kvorum's snapshots include the v2 keys and users",
+        hint="Use `ETCDCTL_API=3 kvorumctl snapshot save FILE`, and `kvorumutl snapshot restore FILE`.",
+    )

@@ -1,0 +1,126 @@
+"""The v2 commands `member` and `cluster-health`."""
+
+import time
+from contextlib import suppress
+from typing import Final
+
+from kvorum.cli.commands import CommandFailed
+from kvorum.cli.quoting import quoted
+from kvorum.ctl.v2.client import Access, Client, Request, Unavailable, endpoint
+from kvorum.ctl.v2.responses import InvalidResponse, V2Error, field
+from kvorum.ctl.v2.session import Member, Session, admin_command, keys_command, members, write
+from kvorum.urls import parse_urls
+
+EXIT_UNHEALTHY: Final = 5
+CHECK_INTERVAL_S: Final = 10
+
+
+@admin_command
+def list_(session: Session) -> None:
+    """Runs `member list`."""
+    session.exactly(0)
+    listed = members(session.client)
+    try:
+        leader = field(session.client.send(Request("GET", "/v2/members/leader")).checked(), "id", "")
+    except V2Error as error:
+        raise CommandFailed(f"Failed to get leader:  {error}") from None
+    for id, name, peer_urls, client_urls in listed:
+        peers = f"peerURLs={','.join(peer_urls)}"
+        if name:
+            write(
+                f"{id}: name={name} {peers} clientURLs={','.join(client_urls)} isLeader={str(id == leader).lower()}\n"
+            )
+        else:
+            write(f"{id}[unstarted]: {peers}\n")
+
+
+def _peer_urls(text: str) -> dict[str, list[str]]:
+    try:
+        return {"peerURLs": [str(url) for url in parse_urls(text)]}
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+
+
+@admin_command
+def add(session: Session) -> None:
+    """Runs `member add`."""
+    name, urls = session.exactly(2, "Provide a name and a single member peerURL")
+    request = Request("POST", "/v2/members", json=_peer_urls(urls))
+    id = field(session.client.send(request).checked(), "id", "")
+    write(f"Added member named {name} with ID {id} to cluster\n")
+    cluster = [
+        f"{name if one.id == id else one.name}={url}" for one in members(session.client) for url in one.peer_urls
+    ]
+    write(f"\nETCD_NAME={quoted(name)}\nETCD_INITIAL_CLUSTER={quoted(','.join(cluster))}\n")
+    write('ETCD_INITIAL_CLUSTER_STATE="existing"\n')
+
+
+@admin_command
+def remove(session: Session) -> None:
+    """Runs `member remove`."""
+    (id,) = session.exactly(1, "Provide a single member ID")
+    listed = members(session.client)
+    if all(one.id != id for one in listed):
+        advice = f"Found a member named {id}; if this is correct, please use its ID, eg:\n\tkvorumctl member remove"
+        hint = "\n".join(f"{advice} {one.id}" for one in listed if one.name == id)
+        raise CommandFailed(f"Couldn't find a member in the cluster with an ID of {id}.", hint=hint)
+    try:
+        session.client.send(Request("DELETE", f"/v2/members/{id}")).checked()
+    except V2Error as error:
+        raise CommandFailed(f"Received an error trying to remove member {id}: {error}", hint=error.hint) from None
+    write(f"Removed member {id} from cluster\n")
+
+
+@admin_command
+def update(session: Session) -> None:
+    """Runs `member update`."""
+    usage = "Provide an ID and a list of comma separated peerURL (0xabcd http://example.com,http://example1.com)"
+    id, urls = session.exactly(2, usage)
+    request = Request("PUT", f"/v2/members/{id}", json=_peer_urls(urls))
+    session.client.send(request).checked()
+    write(f"Updated member with ID {id} in cluster\n")
+
+
+@keys_command
+def cluster_health(session: Session) -> int:
+    """Runs `cluster-health`."""
+    session.exactly(0)
+    try:
+        listed = members(Client(session.access))
+    except V2Error:
+        write("cluster may be unhealthy: failed to list members\n")
+        raise
+    if not session.given["forever"]:
+        return 0 if _check_all(session.access, listed) else EXIT_UNHEALTHY
+    with suppress(KeyboardInterrupt):
+        while True:
+            _check_all(session.access, listed)
+            write(f"\nnext check will be performed in {CHECK_INTERVAL_S} second...\n\n")
+            time.sleep(CHECK_INTERVAL_S)
+    return 0
+
+
+def _check_all(access: Access, listed: list[Member]) -> bool:
+    healthy = sum(_check(access, member) for member in listed)
+    write(f"cluster is {'unavailable' if not healthy else 'healthy' if healthy == len(listed) else 'degraded'}\n")
+    return 0 < healthy == len(listed)
+
+
+def _check(access: Access, member: Member) -> bool:
+    for url in member.client_urls:
+        try:
+            client = Client(access._replace(endpoints=(endpoint(url),), user=None))
+            data = client.send(Request("GET", "/health"), any_status=True).json()
+            if not isinstance(data, dict):
+                raise InvalidResponse
+        except (V2Error, ValueError) as error:
+            text = f'Get "{url}/health": {error.reasons[0]}' if isinstance(error, Unavailable) else error
+            write(f"failed to check the health of member {member.id} on {url}: {text}\n")
+            continue
+        word = "healthy" if data.get("health") in ("true", True) else "unhealthy"
+        write(f"member {member.id} is {word}: got {word} result from {url}\n")
+        return word == "healthy"
+    urls = " ".join(member.client_urls)
+    cause = f"[{urls}] are all unreachable" if urls else "no available published client urls"
+    write(f"member {member.id} is unreachable: {cause}\n")
+    return False

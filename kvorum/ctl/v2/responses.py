@@ -1,0 +1,148 @@
+"""Validates and decodes the responses of the v2 API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple, TypeVar
+
+import orjson
+
+T = TypeVar("T")
+
+NOT_FOUND: Final = 100
+COMPARE_FAILED: Final = 101
+NOT_A_FILE: Final = 102
+NOT_A_DIRECTORY: Final = 104
+EXISTS: Final = 105
+INVALID_FIELD: Final = 209
+INVALID_FORM: Final = 210
+INDEX_CLEARED: Final = 401
+
+
+class V2Error(Exception):
+    """A request failed. The text is that of etcd's Go client."""
+
+    hint = ""
+
+
+class InvalidResponse(V2Error):
+    """The endpoint does not serve the v2 API."""
+
+    hint = "Was the member started with --enable-v2?"
+
+    def __init__(self) -> None:
+        super().__init__("client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint")
+
+
+class KeysError(V2Error):
+    """An error of /v2/keys."""
+
+    def __init__(self, data: Any) -> None:
+        self.code, self.index = field(data, "errorCode", 0), field(data, "index", 0)
+        self.cause = field(data, "cause", "")
+        if not self.code:  # an error of the other routes, or of a proxy
+            raise V2Error(field(data, "message", "") or InvalidResponse())
+        super().__init__(f"{self.code}: {field(data, 'message', '')} ({self.cause}) [{self.index}]")
+
+
+def field(data: Any, name: str, default: T) -> T:
+    """A member of a JSON object, which must have the type of its default. Raises InvalidResponse."""
+    if not isinstance(data, dict):
+        raise InvalidResponse
+    value = data.get(name)
+    if value is None:
+        return default
+    if not isinstance(value, type(default)):
+        raise InvalidResponse
+    return value
+
+
+def items(data: Any, name: str) -> list[Any]:
+    """A member that is a list."""
+    return field(data, name, list[Any]())
+
+
+def strings(data: Any, name: str) -> list[str]:
+    """A member that is a list of strings."""
+    found = items(data, name)
+    if not all(isinstance(item, str) for item in found):
+        raise InvalidResponse
+    return found
+
+
+class Node(NamedTuple):
+    """A key or directory. `expiration` is empty without a TTL."""
+
+    key: str
+    value: str = ""
+    is_dir: bool = False
+    created_index: int = 0
+    modified_index: int = 0
+    expiration: str = ""
+    ttl: int = 0
+    nodes: tuple[Node, ...] = ()
+
+    def below(self) -> Iterator[Node]:
+        """The listed descendants, each before its children."""
+        waiting = list(reversed(self.nodes))
+        while waiting:
+            yield (node := waiting.pop())
+            waiting += reversed(node.nodes)
+
+
+def _node(data: Any) -> Node:
+    return Node(
+        field(data, "key", ""),
+        field(data, "value", ""),
+        field(data, "dir", False),
+        field(data, "createdIndex", 0),
+        field(data, "modifiedIndex", 0),
+        field(data, "expiration", ""),
+        field(data, "ttl", 0),
+        tuple(map(_node, items(data, "nodes"))),
+    )
+
+
+class Event(NamedTuple):
+    """A response of /v2/keys. `etcd_index` is the index after the request."""
+
+    action: str
+    node: Node
+    previous: Node | None
+    etcd_index: int
+
+
+class Response(NamedTuple):
+    """An HTTP response, with its X-Etcd-Index and X-Etcd-Cluster-Id."""
+
+    status: int
+    body: bytes
+    etcd_index: int = 0
+    cluster_id: str = ""
+
+    def json(self) -> Any:
+        """Raises InvalidResponse."""
+        try:
+            return orjson.loads(self.body)
+        except orjson.JSONDecodeError:
+            raise InvalidResponse from None
+
+    def event(self) -> Event:
+        """Decodes a response of /v2/keys. Raises KeysError and InvalidResponse."""
+        data = self.json()
+        if self.status not in (200, 201):
+            raise KeysError(data)
+        action, previous = field(data, "action", ""), data.get("prevNode")
+        try:
+            return Event(
+                action, _node(data.get("node")), None if previous is None else _node(previous), self.etcd_index
+            )
+        except RecursionError:
+            raise V2Error("client: the directories are nested too deeply") from None
+
+    def checked(self) -> Any:
+        """Decodes a response of the other routes; None if it is empty. Raises V2Error."""
+        data = self.json() if self.body else None
+        if not 200 <= self.status < 300:
+            raise V2Error(field(data or {}, "message", "") or f"unexpected status code {self.status}")
+        return data

@@ -1,0 +1,135 @@
+"""Runs v2 command lines through kvorumctl and the real etcdctl. Every run names its endpoints."""
+
+import io
+import os
+import shlex
+import subprocess
+import threading
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import NamedTuple
+from unittest import mock
+
+from kvorum.ctl.v2 import commands, main
+from loadtest.harness.cluster import Cluster
+from loadtest.harness.launcher import wait_until
+from tests.clients.etcdctl import TIMEOUT_S, environment
+from tests.kvorum.ctl.side_by_side import THEIRS
+from tests.node.raft.peers.certificates import Authority
+from tests.servers import ALWAYS
+from tests.v2 import FLAGS
+
+
+class Said(NamedTuple):
+    status: int
+    out: str
+    error: str
+
+
+def variables_for(url, more=None):
+    return {**environment(), "ETCDCTL_API": "2", "ETCDCTL_ENDPOINTS": url, **(more or {})}
+
+
+def in_process(run, root, line, variables, stdin=b""):
+    """Without the start of an interpreter, which would be most of these tests' time."""
+    out, error = (io.TextIOWrapper(io.BytesIO(), "utf-8", "surrogateescape", write_through=True) for _ in range(2))
+    with (
+        mock.patch.dict(os.environ, variables, clear=True),
+        mock.patch("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin))),
+        redirect_stdout(out),
+        redirect_stderr(error),
+    ):
+        status = run(root, shlex.split(line))
+    return Said(status, out.buffer.getvalue().decode(), error.buffer.getvalue().decode())
+
+
+def ours(url, line, stdin=b"", variables=None):
+    return in_process(main.run, commands.ROOT, line, variables_for(url, variables), stdin)
+
+
+def theirs(url, line, stdin=b"", variables=None):
+    done = subprocess.run(
+        [*THEIRS, *shlex.split(line)],
+        input=stdin,
+        env=variables_for(url, variables),
+        capture_output=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    return Said(done.returncode, done.stdout.decode(), done.stderr.decode())
+
+
+class Running:
+    """A command in the background, with its output in files."""
+
+    def __init__(self, program, url, line, folder):
+        folder.mkdir(exist_ok=True)
+        self._out, self._error = folder / "out", folder / "error"
+        with self._out.open("wb") as out, self._error.open("wb") as error:
+            arguments = [*program, *shlex.split(line)]
+            self.process = subprocess.Popen(arguments, env=variables_for(url), stdout=out, stderr=error)
+
+    @property
+    def out(self):
+        return self._out.read_text()
+
+    @property
+    def error(self):
+        return self._error.read_text()
+
+    def wait_for(self, text):
+        wait_until(lambda: text in self.out or text in self.error, repr(text), TIMEOUT_S)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+
+
+@contextmanager
+def secure_cluster(kind, folder, size):
+    """Members that require client certificates: (cluster, URLs, CA file, client's files)."""
+    folder.mkdir()
+    authority = Authority(folder, "ca")
+    member, client = authority.certificate("member"), authority.certificate("client")
+    files = {"cert-file": member.certificate, "key-file": member.key, "trusted-ca-file": authority.file}
+    flags = {**ALWAYS, **FLAGS, "client-cert-auth": "true", **{name: str(file) for name, file in files.items()}}
+    with closing(Cluster(kind, folder, size, flags)) as cluster:
+        urls = [f"https://{one.address}" for one in cluster.members]
+        for one, url in zip(cluster.members, urls, strict=True):
+            one.flags |= {"listen-client-urls": url, "advertise-client-urls": url}
+        cluster.start()
+        yield cluster, urls, authority.file, client
+
+
+def reply(status, body, index=1):
+    return b"HTTP/1.1 %d X\r\nX-Etcd-Index: %d\r\nContent-Length: %d\r\n\r\n%b" % (status, index, len(body), body)
+
+
+@contextmanager
+def scripted(*replies):
+    """A server that sends these bytes to successive requests, and hangs up: (URL, requests). None sends nothing until
+    the end."""
+    seen, left, over = [], list(replies), threading.Event()
+
+    class Handler(BaseHTTPRequestHandler):
+        def serve(self):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            seen.append(f"{self.command} {self.path}")
+            data = left.pop(0) if left else b""
+            if data is None:
+                over.wait(TIMEOUT_S)
+            else:
+                self.wfile.write(data)
+
+        do_GET = do_PUT = do_POST = do_DELETE = serve
+
+    with ExitStack() as stack:
+        server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        for step in (thread.join, server.shutdown, over.set):
+            stack.callback(step)
+        yield f"http://127.0.0.1:{server.server_port}", seen
