@@ -22,7 +22,7 @@ from kvorum import API_VERSION, __version__
 from kvorum.net.listeners import ListenFailed
 from kvorum.net.resolver import Resolver
 from kvorum.node import datadir, tls
-from kvorum.node.config import Config, TokenKind
+from kvorum.node.config import Config, ProxyMode, TokenKind
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import Exit, parse
 from kvorum.node.flags.command_line import shown
@@ -33,8 +33,8 @@ from kvorum.node.processes import listeners
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
 from kvorum.node.start import bootstrap
 from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
-from kvorum.node.start.first_start import Members
-from kvorum.node.start.ids import member_id
+from kvorum.node.start.discovery import Interrupted, discover
+from kvorum.node.start.first_start import ClusterFull
 from kvorum.node.start.remote_cluster import RemoteCluster
 from kvorum.runtime.exit import StartFailed, die_by, missing
 from kvorum.runtime.systemd import notify_ready, notify_stopping
@@ -74,7 +74,10 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
         log.log(note.level, note.msg, **note.fields)
     log.info("Running: ", args=shown(argv))
     try:
-        return _run_member(config, environ, log, supervisor)
+        return _run_member_or_proxy(config, environ, log, supervisor)
+    except Interrupted as stop:
+        log.info("received signal; shutting down", signal=signal.Signals(stop.signal).name)
+        return ExitStatus(stop.signal)
     except (StartFailed, DataDirError, ListenFailed, OSError) as error:
         log.fatal("discovery failed", error=str(error))
         return ExitStatus(None, EXIT_FAILED)
@@ -85,6 +88,21 @@ def end(ending: ExitStatus) -> NoReturn:
     if ending.signal is not None:
         die_by(ending.signal)
     sys.exit(ending.code)
+
+
+def _run_member_or_proxy(
+    config: Config, environ: Mapping[str, str], log: Logger, supervisor: Callable[..., Supervisor]
+) -> ExitStatus:
+    if not datadir.is_proxy(config.data_dir, config.wal_path, config.v2_proxy.mode is not ProxyMode.OFF, log):
+        try:
+            return _run_member(config, environ, log, supervisor)
+        except ClusterFull:
+            if config.v2_discovery is None or not config.v2_discovery.falls_back_to_proxy:
+                raise
+            log.warn("discovery cluster is full, falling back to proxy")
+    from kvorum.node.v2proxy import process  # lazy: rarely needed
+
+    return ExitStatus(process.run(config, environ, log))
 
 
 def _run_member(
@@ -133,28 +151,7 @@ def _is_installed(package: str) -> bool:
 
 
 def _outside(config: Config, log: Logger) -> RemoteLookups:
-    return RemoteLookups(partial(_ask, config, log), Resolver(log), partial(_discover, config, log))
-
-
-def _discover(config: Config, log: Logger) -> Members:
-    if config.discovery is not None:
-        from kvorum.node.start import registry_client
-
-        advertised = config.initial_advertise_peer_urls
-        own_id = member_id(advertised, config.discovery.token)
-        return registry_client.discover(config.discovery, own_id, cluster_text({config.name: advertised}), log)
-    from kvorum.net.srv import srv_records
-    from kvorum.node.start.discovery_srv import discover
-
-    return discover(
-        config.name,
-        config.discovery_srv,
-        config.discovery_srv_name,
-        config.initial_advertise_peer_urls,
-        lambda service: [(found.target, found.port) for found in srv_records(service)],
-        Resolver(log, patience_s=0.0),
-        log,
-    )
+    return RemoteLookups(partial(_ask, config, log), Resolver(log), partial(discover, config, log))
 
 
 def _ask(config: Config, log: Logger, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:

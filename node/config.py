@@ -5,6 +5,7 @@
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from kvorum.telemetry.log import LogSettings
 from kvorum.urls import Url
@@ -29,6 +30,14 @@ class MetricsDetail(StrEnum):
 
     BASIC = "basic"
     EXTENSIVE = "extensive"
+
+
+class ProxyMode(StrEnum):
+    """--proxy: run a member, or a v2 proxy that forwards all requests or only GET."""
+
+    OFF = "off"
+    ON = "on"
+    READONLY = "readonly"
 
 
 class TlsVersion(StrEnum):
@@ -152,6 +161,38 @@ class Discovery:
     password: str = field(repr=False)
 
 
+class V2Discovery(NamedTuple):
+    """Settings of the v2 discovery service (--discovery). Files are PEM, "" for none."""
+
+    url: str
+    """As given, because it seeds the member IDs."""
+    proxy_url: str
+    """The HTTP proxy; "" for none."""
+    falls_back_to_proxy: bool
+    """Become a v2 proxy if the cluster is full."""
+    request_timeout_s: float
+    insecure_skip_tls_verify: bool
+    cert_file: str
+    key_file: str
+    ca_file: str
+
+    def __repr__(self) -> str:
+        return "V2Discovery(...)"  # the URLs contain secrets
+
+
+class V2Proxy(NamedTuple):
+    """Settings of proxy mode, which the data directory or a full cluster can also select. None disables a timeout."""
+
+    mode: ProxyMode
+    failure_wait_s: float
+    refresh_interval_s: float
+    dial_timeout_s: float | None
+    write_timeout_s: float | None
+    read_timeout_s: float | None
+    tls: PeerTls | None
+    """For connections to the members' client URLs; None means the peer settings."""
+
+
 @dataclass(frozen=True, slots=True)
 class Tracing:
     """OpenTelemetry tracing settings."""
@@ -181,11 +222,12 @@ class Config:
     initial_advertise_peer_urls: tuple[Url, ...]
 
     initial_cluster: tuple[tuple[str, tuple[Url, ...]], ...]
-    """Peer URLs by name; () when the members are found by `discovery_srv` or `discovery`."""
+    """Peer URLs by name; () when the members are found by `discovery_srv`, `discovery` or `v2_discovery`."""
     discovery_srv: str
     """The DNS domain whose SRV records list the initial members; "" for none."""
     discovery_srv_name: str
     discovery: Discovery | None
+    v2_discovery: V2Discovery | None
     initial_cluster_token: str
     initial_cluster_state: ClusterState
     force_new_cluster: bool
@@ -225,6 +267,7 @@ class Config:
     enable_grpc_gateway: bool
     enable_console: bool
     enable_v2: bool
+    v2_proxy: V2Proxy
 
     auth_tokens: AuthTokens
     bcrypt_cost: int

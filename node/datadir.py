@@ -1,4 +1,4 @@
-"""Creates, checks and locks a member's data directory.
+"""Creates, checks and locks the data directory.
 
 member/wal       WAL segments (or --wal-dir)
 member/snap      snapshots
@@ -6,6 +6,8 @@ member/db        the database
 member/lock      locked while any process of the member is running
 member/identity  member and cluster IDs, assigned at bootstrap (`kvorum.node.identity`)
 member/run       link to the run directory
+
+A v2 proxy has `proxy/lock` and `proxy/cluster` (`kvorum.node.v2proxy.state`) instead.
 """
 
 import fcntl
@@ -49,6 +51,73 @@ def prepare(data_dir: str, wal_dir: str, log: Logger) -> None:
         raise DataDirError(f"cannot access data directory: {failure('stat', Path(error.filename), error)}") from None
 
 
+def is_proxy(data_dir: str, wal_path: str, asked: bool, log: Logger) -> bool:
+    """Whether to run a v2 proxy: the directory's contents decide, and otherwise `asked`. Raises DataDirError."""
+    has_proxy = os.path.isdir(f"{data_dir}/proxy")  # noqa: PTH112 - never raises; `prepare` reports a lack of access
+    if not (has_proxy or asked):
+        return False
+    if not (_holds_member(data_dir) or holds_log(wal_path)):
+        if not asked:
+            log.info("the data directory belongs to a v2 proxy; starting as one", data_dir=data_dir)
+        return True
+    if has_proxy:
+        raise DataDirError(f"invalid datadir {data_dir}: both member and proxy directories exist")
+    log.warn("--proxy is ignored: the data directory belongs to a member", data_dir=data_dir)
+    return False
+
+
+def _holds_member(data_dir: str) -> bool:
+    """A start that fails before bootstrap leaves only the lock file and empty directories, which do not count."""
+    return any(
+        path.name != "lock" and (path.is_symlink() or not path.is_dir() or _files(str(path)))
+        for path in _files(f"{data_dir}/member")
+    )
+
+
+def prepare_proxy(data_dir: str, log: Logger) -> None:
+    """Creates the data directory, and removes a member directory that holds no data. Raises DataDirError."""
+    _touch_directory(data_dir, log)
+    member = Path(data_dir, "member")
+    if not member.exists():
+        return
+    fd = lock(data_dir)  # a member may be waiting for discovery
+    try:
+        for path in _files(str(member)):
+            if path.name != "lock":
+                path.rmdir()
+        (member / "lock").unlink()
+        member.rmdir()
+    except OSError as error:
+        raise DataDirError(f"cannot access data directory: {failure('remove', member, error)}") from None
+    finally:
+        os.close(fd)
+
+
+def lock_proxy(data_dir: str) -> int:
+    """Marks the directory as a proxy's, and locks it as `lock` does."""
+    _make_directory(Path(data_dir, "proxy"))
+    return lock(data_dir, owner="proxy")
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Replaces a file atomically. Raises DataDirError."""
+    temporary = path.with_name(path.name + ".tmp")
+    try:
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
+        with os.fdopen(fd, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.rename(path)
+        directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(directory_fd)
+        finally:
+            os.close(directory_fd)
+    except OSError as error:
+        raise DataDirError(f"cannot write to data directory: {failure('write', path, error)}") from None
+
+
 def reject_etcd(data_dir: str) -> None:
     """Raises DataDirError for a data directory of etcd."""
     member = Path(data_dir, "member")
@@ -59,12 +128,12 @@ def reject_etcd(data_dir: str) -> None:
         )
 
 
-def lock(data_dir: str, patience_s: float = LOCK_TIMEOUT_S) -> int:
+def lock(data_dir: str, patience_s: float = LOCK_TIMEOUT_S, owner: str = "member") -> int:
     """Lock the directory; returns the file descriptor that holds the lock until its last copy is closed (flock(2)).
 
     Raises DataDirError if another member holds it, still after `patience_s`.
     """
-    path = Path(data_dir) / "member" / "lock"
+    path = Path(data_dir) / owner / "lock"
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
     except OSError as error:

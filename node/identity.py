@@ -4,13 +4,12 @@ The file also records whether the member bootstrapped or joined, and the initial
 WAL write, the next start reconstructs that write from it.
 """
 
-import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import orjson
 
-from kvorum.node.datadir import FILE_MODE, DataDirError, failure
+from kvorum.node.datadir import DataDirError, failure, write_durably
 from kvorum.pb.varint import varint
 
 REMOVED: Final = "the member has been permanently removed from the cluster"
@@ -62,8 +61,6 @@ def read_identity(data_dir: str) -> MemberIdentity | None:
 
 def write_identity(data_dir: str, identity: MemberIdentity) -> None:
     """Writes the identity durably. Raises DataDirError."""
-    path = _path(data_dir)
-    temporary = path.with_name(path.name + ".tmp")
     fields = {
         "member-id": f"{identity.member_id:x}",
         "cluster-id": f"{identity.cluster_id:x}",
@@ -72,20 +69,7 @@ def write_identity(data_dir: str, identity: MemberIdentity) -> None:
             {"id": f"{member.id:x}", "name": member.name, "peer-urls": member.peer_urls} for member in identity.members
         ],
     }
-    try:
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
-        with os.fdopen(fd, "wb") as file:
-            file.write(orjson.dumps(fields, option=orjson.OPT_INDENT_2) + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(path)
-        directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(directory_fd)
-        finally:
-            os.close(directory_fd)
-    except OSError as error:
-        raise DataDirError(f"cannot write to data directory: {failure('write', path, error)}") from None
+    write_durably(_path(data_dir), orjson.dumps(fields, option=orjson.OPT_INDENT_2) + b"\n")
 
 
 def bootstrap_bytes(identity: MemberIdentity) -> bytes:

@@ -15,6 +15,7 @@ from kvorum.node.config import (
     Discovery,
     MetricsDetail,
     PeerTls,
+    ProxyMode,
     TlsVersion,
     Tracing,
 )
@@ -25,6 +26,7 @@ from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.startup_log import Note
 from kvorum.node.flags.table import SETTINGS, Support
+from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
 from kvorum.node.flags.values import READERS, parse_int
 from kvorum.node.initial_cluster import read_initial_cluster
 from kvorum.runtime.exit import StartFailed
@@ -126,6 +128,7 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
     checks.check_host_urls("initial-advertise-peer-urls", advertise_peers)
     checks.check_host_urls("advertise-client-urls", advertise_clients)
     checks.check_bootstrap(given)
+    check_v2(values)
     checks.check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
     checks.check_advertised(given)
     mode = values.text("auto-compaction-mode")
@@ -200,11 +203,12 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         advertise_client_urls=advertise_clients,
         initial_advertise_peer_urls=advertise_peers,
         initial_cluster=()
-        if discovery_srv or discovery is not None
+        if discovery_srv or discovery is not None or values.text("discovery")
         else tuple((cluster or {name: advertise_peers}).items()),
         discovery_srv=discovery_srv,
         discovery_srv_name=values.text("discovery-srv-name"),
         discovery=discovery,
+        v2_discovery=v2_discovery(values),
         initial_cluster_token=values.text("initial-cluster-token"),
         initial_cluster_state=ClusterState(state),
         force_new_cluster=values.switch("force-new-cluster"),
@@ -235,6 +239,7 @@ def build_config(values: Values, log: LogSettings, own_host: Callable[[], str]) 
         enable_grpc_gateway=values.switch("enable-grpc-gateway"),
         enable_console=values.switch("enable-console"),
         enable_v2=values.switch("enable-v2"),
+        v2_proxy=v2_proxy(values, client_tls, peer_tls, auto_tls),
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), notes),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), notes),
         auto_compaction=retention,
@@ -386,13 +391,14 @@ def _warnings(values: Values, config: Config, tls_file: str) -> list[Note]:
         Note(Level.WARN, "flag has no effect unless another flag is set", {"flag": "--" + name, "other": "--" + needed})
         for name, needed in checks.without_effect(values.given).items()
     ]
+    notes += v2_warnings(values)
     if config.log.rotation is not None:
         unknown = unknown_settings(values.text("log-rotation-config-json"))
         notes += [Note(Level.WARN, "unknown log rotation setting is ignored", {"setting": name}) for name in unknown]
     gates = values.gates()
     fixed = [name for name, gate in GATES.items() if gate.inherent and gates[name] != gate.default]
     notes += [Note(Level.WARN, "feature gate has no effect in kvorum and is ignored", {"gate": name}) for name in fixed]
-    if config.name == "default":
+    if config.name == "default" and config.v2_proxy.mode is ProxyMode.OFF:
         msg = (
             "it isn't recommended to use default name, please set a value for --name. "
             "Members of one cluster need different names"

@@ -56,6 +56,8 @@ def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
 def check_bootstrap(given: Mapping[str, object]) -> None:
     """At most one bootstrap method may be set (S23, S27)."""
     ways = [name for name in ("initial-cluster", "discovery-endpoints", "discovery-srv") if given.get(name)]
+    if ways and given.get("discovery"):
+        _refuse(f'multiple discovery or bootstrap flags are set. Choose one of "discovery" or "{ways[0]}"')
     if len(ways) > 1:
         _refuse(
             "multiple discovery or bootstrap flags are set. "
@@ -98,9 +100,15 @@ def check_timing(heartbeat_ms: int, election_ms: int) -> None:
         )
 
 
+def may_be_proxy(given: Mapping[str, object]) -> bool:
+    """Whether the flags ask for a v2 proxy, or allow one as the fallback of discovery."""
+    falls_back = bool(given.get("discovery")) and given.get("discovery-fallback") == "proxy"
+    return falls_back or given.get("proxy", "off") != "off"
+
+
 def check_advertised(given: Mapping[str, object]) -> None:
-    """--listen-client-urls requires --advertise-client-urls (S20)."""
-    if "listen-client-urls" in given and "advertise-client-urls" not in given:
+    """--listen-client-urls requires --advertise-client-urls (S20), except for a proxy."""
+    if "listen-client-urls" in given and "advertise-client-urls" not in given and not may_be_proxy(given):
         _refuse("--advertise-client-urls is required when --listen-client-urls is set explicitly")
 
 
@@ -140,11 +148,20 @@ def check_tls_versions(least: str, most: str, cipher_suites: Sequence[str]) -> N
 
 _NEEDS: Final = {
     "discovery-srv": "discovery-srv",
+    "discovery-proxy": "discovery",
+    "discovery-fallback": "discovery",
     "discovery-": "discovery-endpoints",
+    "proxy-": "proxy",
+    "client-cert-file": "proxy",
+    "client-key-file": "proxy",
     "distributed-tracing-": "enable-distributed-tracing",
     "log-rotation-": "enable-log-rotation",
 }
 """Name prefix -> the setting without which it has no effect. The first match wins."""
+
+_ALSO_FOR_V2_DISCOVERY: Final = frozenset(
+    f"discovery-{name}" for name in ("request-timeout", "insecure-skip-tls-verify", "cert", "key", "cacert")
+)
 
 
 def without_effect(given: Mapping[str, object]) -> dict[str, str]:
@@ -152,7 +169,9 @@ def without_effect(given: Mapping[str, object]) -> dict[str, str]:
     found = {}
     for name, value in given.items():
         needed = next((needed for start, needed in _NEEDS.items() if name.startswith(start)), name)
-        if needed != name and not given.get(needed):
+        if name in _ALSO_FOR_V2_DISCOVERY and given.get("discovery"):
+            continue
+        if needed != name and not (may_be_proxy(given) if needed == "proxy" else given.get(needed)):
             flag = SETTINGS[name]
             if value != READERS[flag.kind](flag.default):
                 found[name] = needed

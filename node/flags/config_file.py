@@ -20,9 +20,6 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
-_NO_KEYS: Final = frozenset(("discovery-fallback",))
-"""Flags that are not keys of etcd's configuration file, although its sample file lists them."""
-
 _SWITCHES: Final = {
     **dict.fromkeys(("y", "yes", "true", "on"), "true"),
     **dict.fromkeys(("n", "no", "false", "off"), "false"),
@@ -52,8 +49,8 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
     notes: list[Note] = []
     for key, name, value in _settings(document, KEYS):
         fields = {"path": path, "key": key}
-        if name is None or name in _NO_KEYS:
-            if name is None and _asks(value):
+        if name is None:
+            if _asks(value):
                 _check_harmless(key)
             notes.append(Note(Level.WARN, "unknown key in the configuration file is ignored", fields))
             continue

@@ -106,10 +106,11 @@ MEMBER: Final = (
     Flag(
         "v2-deprecation",
         S,
-        "write-only",
-        NO_MEANING,
-        "Deprecated. How etcd treats v2 API data; kvorum stores none.",
-        choices=("write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
+        "not-yet",
+        YES,
+        "Stage of the v2 API's retirement. not-yet allows --enable-v2; write-only, write-only-skip-check, "
+        "write-only-drop-data and gone forbid it. No stage deletes v2 data.",
+        choices=("not-yet", "write-only", "write-only-skip-check", "write-only-drop-data", "gone"),
     ),
 )
 
@@ -201,7 +202,44 @@ CLUSTERING: Final = (
     Flag("discovery-password", S, "", YES, "Password for authentication to the discovery service."),
     Flag("discovery-srv", S, "", YES, "DNS discovery: the domain whose SRV records list the initial members."),
     Flag("discovery-srv-name", S, "", YES, "DNS discovery: suffix of the service name in the SRV records."),
-    Flag("discovery-fallback", S, "exit", YES, "Action if discovery fails; only exit is valid.", choices=("exit",)),
+    Flag(
+        "discovery",
+        S,
+        "",
+        YES,
+        "v2 discovery: URL of the directory in a v2 server through which the members find each other at bootstrap.",
+    ),
+    Flag("discovery-proxy", S, "", YES, "HTTP proxy for requests to the --discovery URL."),
+    Flag(
+        "discovery-fallback",
+        S,
+        "exit",
+        YES,
+        "Action if the cluster at the --discovery URL is full: exit, or proxy to run as a v2 proxy.",
+        choices=("exit", "proxy"),
+    ),
+)
+
+PROXY: Final = (
+    Flag(
+        "proxy",
+        S,
+        "off",
+        YES,
+        "Run a v2 proxy instead of a member: on forwards all HTTP requests to the cluster, readonly only GET.",
+        choices=("off", "on", "readonly"),
+    ),
+    Flag("proxy-failure-wait", U, "5000", YES, "Milliseconds for which the v2 proxy skips a member that failed."),
+    Flag("proxy-refresh-interval", U, "30000", YES, "Milliseconds between the v2 proxy's reads of the member list."),
+    Flag("proxy-dial-timeout", U, "1000", YES, "Milliseconds for the v2 proxy to connect to a member; 0 is unlimited."),
+    Flag("proxy-write-timeout", U, "5000", YES, "Milliseconds for the v2 proxy to send a request; 0 is unlimited."),
+    Flag(
+        "proxy-read-timeout",
+        U,
+        "0",
+        YES,
+        "Milliseconds that the v2 proxy waits for data from a member, also during a watch; 0 is unlimited.",
+    ),
 )
 
 SECURITY: Final = (
@@ -211,8 +249,8 @@ SECURITY: Final = (
     Flag("trusted-ca-file", S, "", YES, "CA bundle for client certificates (PEM). Setting it enforces mTLS."),
     Flag("auto-tls", B, "false", YES, "Generate a self-signed TLS certificate for client connections."),
     Flag("self-signed-cert-validity", U, "1", YES, "Lifetime of generated self-signed certificates, in years."),
-    Flag("client-cert-file", S, "", NO_MEANING, "TLS certificate file that etcd uses as a client of its own API."),
-    Flag("client-key-file", S, "", NO_MEANING, "Private key file for --client-cert-file."),
+    Flag("client-cert-file", S, "", YES, "TLS certificate that a v2 proxy presents to members; default --cert-file."),
+    Flag("client-key-file", S, "", YES, "Private key file for --client-cert-file."),
     Flag("client-crl-file", S, "", YES, "Certificate revocation list (CRL) file; rejects revoked client certificates."),
     Flag("client-cert-allowed-hostname", LIST, "", YES, "Accept only client certificates for these host names (SANs)."),
     Flag("cipher-suites", LIST, "", YES, "Allowed TLS 1.2 cipher suites, by IANA name. If empty, library defaults."),
@@ -354,6 +392,7 @@ START: Final = (
 GROUPS: Final = {
     "Member": MEMBER,
     "Clustering": CLUSTERING,
+    "v2 proxy": PROXY,
     "Security": SECURITY,
     "Logging": LOGGING,
     "Auth": AUTH,
@@ -373,8 +412,8 @@ FILE_ONLY: Final = (
 
 SETTINGS: Final = FLAGS | {setting.name: setting for setting in FILE_ONLY}
 
-SECRETS: Final = frozenset(("discovery-password", "discovery-user"))
-"""Settings redacted from logs. The user may be given as user:password."""
+SECRETS: Final = frozenset(("discovery", "discovery-password", "discovery-proxy", "discovery-user"))
+"""Settings redacted from logs. The user may be given as user:password; the URLs hold a token or a password."""
 
 HIDDEN: Final = "***"
 

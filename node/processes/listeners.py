@@ -74,6 +74,15 @@ def listen(listeners: Sequence[Listener]) -> None:
             sock.detach()
 
 
+def release(listeners: Sequence[Listener]) -> None:
+    """Drop this process's reference to the sockets, so that connections are refused once the fronts close theirs.
+    Otherwise clients of a stopping member wait in the backlog. The descriptors stay valid for their owner to close."""
+    null = os.open(os.devnull, os.O_RDONLY)
+    for listener in listeners:
+        os.dup2(null, listener.fd, inheritable=False)
+    os.close(null)
+
+
 def close(listeners: Sequence[Listener]) -> None:
     """Close the sockets, and remove the files of unix ones."""
     for fd in {listener.fd for listener in listeners}:

@@ -22,6 +22,7 @@ from kvorum.node.identity import REMOVED, MemberIdentity, bootstrap_bytes
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.processes.child import ChildContext, HeldFile, Listener, ListenerKind, Role, run_child
 from kvorum.node.processes.generation import Generation, GenerationState, Restarts
+from kvorum.node.processes.listeners import release
 from kvorum.node.processes.rundir import make_run_dir, remove_run_dir
 from kvorum.runtime.exit import StartFailed
 from kvorum.runtime.fd_limits import raise_fd_limit
@@ -350,7 +351,7 @@ class Supervisor:
             "advertise_client_urls": [str(url) for url in config.advertise_client_urls],
         }
         self._on_stopping()
-        _release(self._client_listeners)
+        release(self._client_listeners)
         self._log.info("closing etcd server", **fields)
         failed = generation.state is GenerationState.FAILED
         until_s = time.monotonic() + (0 if failed else self._stop_limit_s)
@@ -407,15 +408,6 @@ def _load(entry: str) -> None:
 
 def _name(role: Role, index: int) -> str:
     return f"front{index}" if role is Role.FRONT else str(role)
-
-
-def _release(listeners: Sequence[Listener]) -> None:
-    """Drop this process's reference to the sockets, so that connections are refused once the fronts close theirs.
-    Otherwise clients of a stopping member wait in the backlog. The descriptors stay valid for their owner to close."""
-    null = os.open(os.devnull, os.O_RDONLY)
-    for listener in listeners:
-        os.dup2(null, listener.fd, inheritable=False)
-    os.close(null)
 
 
 def _request_stop(line: socket.socket) -> None:

@@ -70,8 +70,9 @@ def _first_identity(config: Config, outside: RemoteLookups, log: Logger) -> Memb
     name, token = config.name, config.initial_cluster_token
     founds = config.initial_cluster_state is ClusterState.NEW
     cluster: Members = dict(config.initial_cluster)
-    if config.discovery is not None:
-        token = config.discovery.token
+    service_token = config.discovery.token if config.discovery else config.v2_discovery and config.v2_discovery.url
+    if service_token:
+        token = service_token
         cluster = outside.discover() if founds else {name: config.initial_advertise_peer_urls}
     elif config.discovery_srv:
         cluster = outside.discover()

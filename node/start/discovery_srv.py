@@ -17,9 +17,15 @@ Services = Callable[[str], Sequence[tuple[str, int]]]
 
 
 def discover(
-    name: str, domain: str, suffix: str, advertised: Sequence[Url], services: Services, resolve: Resolve, log: Logger
+    name: str | None,
+    domain: str,
+    suffix: str,
+    advertised: Sequence[Url],
+    services: Services,
+    resolve: Resolve,
+    log: Logger,
 ) -> dict[str, tuple[Url, ...]]:
-    """Returns the initial cluster. The record whose address matches `advertised` gets `name`.
+    """Returns the initial cluster. The record whose address matches `advertised` gets `name`; a proxy has none.
 
     `suffix` is --discovery-srv-name. Raises StartFailed.
     """
@@ -40,7 +46,7 @@ def discover(
     if not listed and failures:
         raise StartFailed(f"error setting up initial cluster: {'; '.join(failures)}")
     members = read_initial_cluster(",".join(listed)) if listed else {}
-    if name not in members:
+    if name is not None and name not in members:
         raise StartFailed(
             f"error setting up initial cluster: cannot find local etcd member {quote(name)} in SRV records"
         )
@@ -48,7 +54,7 @@ def discover(
 
 
 def _listed(
-    name: str, scheme: str, record: str, advertised: Sequence[Url], services: Services, resolve: Resolve
+    name: str | None, scheme: str, record: str, advertised: Sequence[Url], services: Services, resolve: Resolve
 ) -> list[str]:
     """NAME=URL for each record. Unusable records are skipped if another is usable."""
     own = {(resolve(url.address[0]), url.address[1]): url for url in advertised if not url.is_unix}

@@ -18,6 +18,13 @@ Members = Mapping[str, Sequence[Url]]
 """Parsed --initial-cluster: peer URLs by name."""
 
 
+class ClusterFull(StartFailed):
+    """The discovery service lists a complete cluster without this member."""
+
+    def __init__(self) -> None:
+        super().__init__("discovery: cluster is full")
+
+
 def check_founder(name: str, cluster: Members, advertised: Sequence[Url], resolve: Resolve) -> None:
     """Checks that the flags of a bootstrapping member are consistent (S31-S33, CL-5)."""
     _check_listed(name, cluster)

@@ -9,6 +9,7 @@ from posixpath import normpath
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.node.initial_cluster import read_initial_cluster
+from kvorum.node.start.first_start import ClusterFull
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url, quote
@@ -48,24 +49,44 @@ async def join(
     Waits indefinitely for the other members. Raises StartFailed.
     """
     root = normpath(f"{ROOT}/{token}")
-    size = _size(await service.get(f"{root}/_config/size"))
+    size = size_of(await service.get(f"{root}/_config/size"))
     prefix = f"{root}/members"
     own_key = f"{prefix}/{member_id:x}"
-    _first(await _members(service, prefix, log), size, own_key)
+    first_of(await _members(service, prefix, log), size, own_key)
     await service.put(own_key, own)
     log.info("registered with the discovery service", member_key=own_key, member_info=own)
+    return await _wait(prefix, size, own_key, service, pause, log)
+
+
+async def observe(
+    token: str, service: Service, pause: Callable[[float], Awaitable[None]], log: Logger
+) -> dict[str, tuple[Url, ...]]:
+    """As `join`, without registering."""
+    root = normpath(f"{ROOT}/{token}")
+    return await _wait(f"{root}/members", size_of(await service.get(f"{root}/_config/size")), None, service, pause, log)
+
+
+async def _wait(
+    prefix: str,
+    size: int,
+    own_key: str | None,
+    service: Service,
+    pause: Callable[[float], Awaitable[None]],
+    log: Logger,
+) -> dict[str, tuple[Url, ...]]:
     known = 0
     while True:
-        first = _first(await _members(service, prefix, log), size, own_key)
+        first = first_of(await _members(service, prefix, log), size, own_key)
         if len(first) == size:
-            return _cluster(first)
+            return cluster_of(first)
         if len(first) != known:
             known = len(first)
             log.info("waiting for peers from discovery service", cluster_size=size, found_peers=known)
         await pause(POLL_S)
 
 
-def _size(value: str | None) -> int:
+def size_of(value: str | None) -> int:
+    """Parses the size key. Raises StartFailed."""
     if value is None:
         raise StartFailed("discovery: size key not found")
     if not value.isascii() or not value.isdigit() or len(value) > 9 or not int(value):
@@ -83,15 +104,16 @@ async def _members(service: Service, prefix: str, log: Logger) -> list[Registere
     return members
 
 
-def _first(members: list[Registered], size: int, own_key: str) -> list[Registered]:
-    """The first `size` registrations so far. Raises StartFailed if the cluster is full without this member."""
+def first_of(members: list[Registered], size: int, own_key: str | None) -> list[Registered]:
+    """The first `size` registrations so far. Raises ClusterFull if they are complete without `own_key`."""
     first = members[:size]
-    if len(first) == size and own_key not in [one.key for one in first]:
-        raise StartFailed("discovery: cluster is full")
+    if len(first) == size and own_key is not None and own_key not in [one.key for one in first]:
+        raise ClusterFull
     return first
 
 
-def _cluster(members: list[Registered]) -> dict[str, tuple[Url, ...]]:
+def cluster_of(members: list[Registered]) -> dict[str, tuple[Url, ...]]:
+    """The initial cluster that the registrations describe. Raises StartFailed."""
     cluster: dict[str, tuple[Url, ...]] = {}
     for one in members:
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -16,7 +16,9 @@ from kvorum.client.transport.replies import read_as
 from kvorum.client.transport.upstream import DialOptions, Upstream, encode
 from kvorum.errors import Code
 from kvorum.node.config import Discovery
-from kvorum.node.start.registry import Registered, join
+from kvorum.node.start import registry
+from kvorum.node.start.first_start import Members
+from kvorum.node.start.registry import Registered
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
     AuthenticateResponse,
@@ -28,7 +30,6 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.ranges import end_of_prefix
 from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Logger
-from kvorum.urls import Url
 from kvorum.wire import tls as wire
 from kvorum.wire.limits import ClientLimits
 
@@ -46,15 +47,21 @@ BACKOFF_FIRST_S: Final = 1.0
 BACKOFF_MAX_S: Final = 30.0
 
 
-def discover(discovery: Discovery, member_id: int, own: str, log: Logger) -> dict[str, tuple[Url, ...]]:
+def discover(discovery: Discovery, member_id: int, own: str, log: Logger) -> Members:
     """See `registry.join`. Raises StartFailed, and UnusableFile for a TLS file."""
-    return asyncio.run(_discover(discovery, member_id, own, log))
+    token = discovery.token
+    return asyncio.run(_run(discovery, log, lambda to: registry.join(token, member_id, own, to, asyncio.sleep, log)))
 
 
-async def _discover(discovery: Discovery, member_id: int, own: str, log: Logger) -> dict[str, tuple[Url, ...]]:
+def observe(discovery: Discovery, log: Logger) -> Members:
+    """See `registry.observe`. Raises as `discover`."""
+    return asyncio.run(_run(discovery, log, lambda to: registry.observe(discovery.token, to, asyncio.sleep, log)))
+
+
+async def _run(discovery: Discovery, log: Logger, protocol: Callable[[RegistryClient], Awaitable[Members]]) -> Members:
     client = RegistryClient(discovery, log)
     try:
-        return await join(discovery.token, member_id, own, client, asyncio.sleep, log)
+        return await protocol(client)
     finally:
         await client.close()
 

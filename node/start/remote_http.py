@@ -38,7 +38,7 @@ def ask(urls: Iterable[str], tls: PeerTls, timeout_s: float, log: Logger, silenc
     context = _context(tls)
     for url in urls:
         try:
-            return _ask_one(_Connection(parse_url(url), context, timeout_s, tls.local_host), timeout_s)
+            return _ask_one(Connection(parse_url(url), context, timeout_s, tls.local_host), timeout_s)
         except (OSError, ValueError, OverflowError, http.client.HTTPException) as error:
             reason = str(error) or type(error).__name__
             log.log(silence, "failed to get cluster response", address=f"{url}/members", error=reason)
@@ -49,8 +49,8 @@ def ask_hash(
     url: str, cluster_id: int, revision: int, tls: PeerTls, timeout_s: float, keyspace_id: int = 0
 ) -> PeerHash | str:
     """Fetches a peer's hash at a revision, or its error. Raises OSError, ValueError and HTTPException."""
-    connection = _Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
-    with _limited(connection, timeout_s):
+    connection = Connection(parse_url(url), _context(tls), timeout_s, tls.local_host)
+    with limited(connection, timeout_s):
         headers = {"Content-Type": "application/json", CLUSTER_ID_HEADER: f"{cluster_id:x}"}
         path = f"{KEYSPACE_HASH_PATH}?id={keyspace_id:x}" if keyspace_id else "/members/hashkv"
         response, body = connection.ask(path, pack_hash_request(revision), headers)
@@ -63,8 +63,8 @@ def _context(tls: PeerTls) -> ssl.SSLContext:
     return context
 
 
-def _ask_one(connection: "_Connection", timeout_s: float) -> RemoteCluster:
-    with _limited(connection, timeout_s):
+def _ask_one(connection: "Connection", timeout_s: float) -> RemoteCluster:
+    with limited(connection, timeout_s):
         headers, page = connection.get("/members")
         cluster_id = read_cluster_id(headers.get(CLUSTER_ID_HEADER, ""))
         members = read_members(page)
@@ -74,7 +74,7 @@ def _ask_one(connection: "_Connection", timeout_s: float) -> RemoteCluster:
 
 
 @contextlib.contextmanager
-def _limited(connection: "_Connection", timeout_s: float) -> Iterator[None]:
+def limited(connection: "Connection", timeout_s: float) -> Iterator[None]:
     """Applies one deadline to all enclosed requests, then closes the connection."""
     timer = threading.Timer(timeout_s, connection.cut)
     timer.daemon = True
@@ -87,8 +87,8 @@ def _limited(connection: "_Connection", timeout_s: float) -> Iterator[None]:
         connection.close()
 
 
-class _Connection(http.client.HTTPConnection):
-    """An HTTP connection to a peer URL, over TCP or a Unix socket, with optional TLS."""
+class Connection(http.client.HTTPConnection):
+    """An HTTP connection to a URL, over TCP or a Unix socket, with optional TLS."""
 
     def __init__(self, url: Url, context: ssl.SSLContext, timeout_s: float, local_host: str = "") -> None:
         """`local_host` is the source address, if it is set and of the peer's address family."""
@@ -97,7 +97,15 @@ class _Connection(http.client.HTTPConnection):
         super().__init__(host, int(port or "0"), timeout=timeout_s, source_address=local)
         self._url = url
         self._context = context
+        self._connected: socket.socket | None = None  # `sock` is None while a response that closes it is read
         self._is_cut = False
+        self._tls_host = host if url.is_secure else None
+
+    def tunnel(self, url: Url, headers: Mapping[str, str]) -> None:
+        """Uses this connection's server as an HTTP proxy, with these CONNECT headers, to reach an https URL."""
+        host, port = url.address
+        self.set_tunnel(host, int(port), {"Host": url.host, **headers})
+        self._tls_host = host
 
     def connect(self) -> None:
         """See HTTPConnection; it is called with the first request."""
@@ -110,8 +118,9 @@ class _Connection(http.client.HTTPConnection):
             super().connect()
         if self._is_cut:
             raise TimeoutError("timed out")
-        if url.is_secure:
-            self.sock = self._context.wrap_socket(self.sock, server_hostname=self.host)
+        if self._tls_host is not None:
+            self.sock = self._context.wrap_socket(self.sock, server_hostname=self._tls_host)
+        self._connected = self.sock
 
     def get(self, path: str) -> tuple[http.client.HTTPMessage, bytes]:
         """Returns the response headers and body. Raises OSError, HTTPException and ValueError."""
@@ -121,13 +130,13 @@ class _Connection(http.client.HTTPConnection):
         return response.headers, body
 
     def ask(
-        self, path: str, question: bytes = b"", headers: Mapping[str, str] | None = None
+        self, path: str, question: bytes = b"", headers: Mapping[str, str] | None = None, method: str = "GET"
     ) -> tuple[http.client.HTTPResponse, bytes]:
         """Sends a request; returns the response and its body. Raises OSError, HTTPException and ValueError."""
         try:
-            self.request("GET", path, question or None, dict(headers or {}))
-            response = self.getresponse()
-            body = response.read(ANSWER_MAX_BYTES + 1)
+            self.request(method, path, question or None, dict(headers or {}))
+            with self.getresponse() as response:
+                body = response.read(ANSWER_MAX_BYTES + 1)
         except (OSError, http.client.HTTPException):
             if not self._is_cut:
                 raise
@@ -140,7 +149,7 @@ class _Connection(http.client.HTTPConnection):
     def cut(self) -> None:
         """Aborts from another thread. The socket timeout is per read, so a peer could trickle data indefinitely."""
         self._is_cut = True
-        sock = self.sock
+        sock = self.sock or self._connected
         if sock is not None:
             with contextlib.suppress(OSError):  # already closed
                 sock.shutdown(socket.SHUT_RDWR)

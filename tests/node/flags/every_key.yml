@@ -69,6 +69,7 @@ proxy-dial-timeout: 1000
 proxy-write-timeout: 5000
 proxy-read-timeout: 0
 v2-deprecation: write-only
+enable-v2: false
 
 # --- who may connect ---
 client-transport-security:

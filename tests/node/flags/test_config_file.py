@@ -122,13 +122,11 @@ class TestFile:
             "no-such-key: x",
             "config-file: x",
             "7: x",
-            "enable-v2: true",
             "experimental-enable-v2v3: x",
             "cluster-active-size: 9",
-            "discovery-fallback: proxy",
             "socket-options: {no-delay: true}",
             "client-transport-security: {no-such-key: false}",
-            "discovery: ''",
+            "discovery-url: ''",
         ],
     )
     def test_an_unknown_key_is_ignored_with_a_warning(self, line: str) -> None:
@@ -279,7 +277,7 @@ class TestDecidingKeys:
             ("initial-clustr: a=http://a:1", "initial-clustr", "initial-cluster"),
             ("initial_cluster_state: existing", "initial_cluster_state", "initial-cluster-state"),
             ("listen-client-url: http://0.0.0.0:1", "listen-client-url", "listen-client-urls"),
-            ("discovery: https://d/1", "discovery", None),
+            ("discovery-url: https://d/1", "discovery-url", None),
             ("discovery-config: {tokn: x}", "discovery-config.tokn", "discovery-config.token"),
             ("discovery-config: {client: {auth: {token: x}}}", "discovery-config.client.auth.token", None),
         ],

@@ -1,0 +1,70 @@
+"""Runs the discovery method that the settings name. Each method's client is imported only when it is used."""
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from kvorum.net.resolver import Resolver
+from kvorum.node.config import Config
+from kvorum.node.initial_cluster import cluster_text
+from kvorum.node.start.first_start import Members
+from kvorum.node.start.ids import member_id
+from kvorum.runtime.spawn import STOP_SIGNALS
+from kvorum.telemetry.log import Logger
+
+
+class Interrupted(KeyboardInterrupt):
+    """A stop signal arrived during discovery. The base class makes asyncio propagate it."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__()
+        self.signal = number
+
+
+def discover(config: Config, log: Logger, *, registers: bool = True) -> Members:
+    """The initial members. A proxy only observes them. Raises StartFailed, ClusterFull and Interrupted."""
+    advertised = config.initial_advertise_peer_urls
+    own = cluster_text({config.name: advertised})
+    with _interruptible():
+        if config.v2_discovery is not None:
+            from kvorum.node.start.v2_registry import Registry
+            from kvorum.node.start.v2_registry_client import RegistryClient
+
+            registry = Registry(RegistryClient(config.v2_discovery, log), time.sleep, log)
+            if not registers:
+                return registry.observe()
+            return registry.join(member_id(advertised, config.v2_discovery.url), own)
+        if config.discovery is not None:
+            from kvorum.node.start import registry_client
+
+            if not registers:
+                return registry_client.observe(config.discovery, log)
+            return registry_client.discover(config.discovery, member_id(advertised, config.discovery.token), own, log)
+        from kvorum.net.srv import srv_records
+        from kvorum.node.start import discovery_srv
+
+        return discovery_srv.discover(
+            config.name if registers else None,
+            config.discovery_srv,
+            config.discovery_srv_name,
+            advertised if registers else (),
+            lambda service: [(found.target, found.port) for found in srv_records(service)],
+            Resolver(log, patience_s=0.0),
+            log,
+        )
+
+
+@contextmanager
+def _interruptible() -> Iterator[None]:
+    """Discovery can wait forever, and pid 1 ignores a signal that has no handler (S49)."""
+
+    def interrupt(number: int, _frame: object) -> None:
+        raise Interrupted(number)
+
+    handlers = {number: signal.signal(number, interrupt) for number in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

@@ -1,0 +1,90 @@
+"""The proxy's client connections, which speak only HTTP/1.1.
+
+`kvorum.wire.server.Server` would also accept gRPC, and gives a handler no way to abort a response.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import cast
+
+from kvorum.wire.exchange import Exchange
+from kvorum.wire.http1 import Http1Connection
+from kvorum.wire.limits import ServerLimits
+from kvorum.wire.server import peer_name
+from kvorum.wire.sockets import prepare
+
+Serve = Callable[[Exchange, Callable[[], None]], None]
+"""(exchange, a function that closes its connection)."""
+
+
+class Clients:
+    """The open connections of all listeners."""
+
+    def __init__(self, limit: int) -> None:
+        """Connections beyond `limit` are closed immediately."""
+        self._limit = limit
+        self._limits = ServerLimits()
+        self._open: set[Http1Connection] = set()
+        self._all_closed = asyncio.Event()
+        self._is_draining = False
+
+    def protocol(self, serve: Serve) -> asyncio.Protocol:
+        return _Accepted(self, serve)
+
+    def add(self, transport: asyncio.Transport, handler: "_Accepted") -> None:
+        if self._is_draining or len(self._open) >= self._limit:
+            transport.abort()
+            return
+        prepare(transport, self._limits.unsent_bytes)
+        handler.connection = Http1Connection(
+            transport,
+            handler,
+            self._limits,
+            accepted_at=asyncio.get_running_loop().time(),
+            peer=peer_name(transport),
+            peer_common_name=None,
+            on_lost=self._remove,
+        )
+        self._open.add(handler.connection)
+        transport.set_protocol(handler.connection)
+
+    def tick(self, now_s: float) -> None:
+        """Checks timeouts; call it about once a second."""
+        for connection in list(self._open):
+            connection.tick(now_s)
+
+    def drain(self) -> None:
+        """Closes each connection after its current response."""
+        self._is_draining = True
+        for connection in list(self._open):
+            connection.drain()
+
+    async def close(self, grace_s: float) -> None:
+        """After `drain`: gives the clients `grace_s` to read their responses."""
+        if self._open:
+            try:
+                await asyncio.wait_for(self._all_closed.wait(), grace_s)
+            except TimeoutError:
+                for connection in list(self._open):
+                    connection.abort()
+
+    def _remove(self, connection: Http1Connection) -> None:
+        self._open.discard(connection)
+        if self._is_draining and not self._open:
+            self._all_closed.set()
+
+
+class _Accepted(asyncio.Protocol):
+    """The protocol of a new connection, and then the handler of its requests."""
+
+    def __init__(self, clients: Clients, serve: Serve) -> None:
+        self._clients = clients
+        self._serve = serve
+        self.connection: Http1Connection | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._clients.add(cast(asyncio.Transport, transport), self)  # uvloop's transports have the same methods
+
+    def handle(self, exchange: Exchange) -> None:
+        assert self.connection is not None
+        self._serve(exchange, self.connection.abort)

@@ -1,0 +1,37 @@
+"""Chooses the client URLs that requests are forwarded to. Pure: time and randomness are arguments."""
+
+from collections.abc import Callable, Sequence
+
+from kvorum.node.start.remote_cluster import RemoteMember
+from kvorum.urls import Url, parse_url
+
+
+class Endpoints:
+    """The members' client URLs in order of preference, and their recent failures."""
+
+    def __init__(self, failure_wait_s: float, shuffle: Callable[[list[Url]], None]) -> None:
+        self._failure_wait_s = failure_wait_s
+        self._shuffle = shuffle
+        self._failed_until: dict[Url, float] = {}
+        self.known: list[Url] = []
+
+    def replace(self, urls: Sequence[Url]) -> None:
+        """Takes the result of a refresh. The new order spreads several proxies over the members."""
+        self.known = list(dict.fromkeys(urls))
+        self._shuffle(self.known)
+        self._failed_until = {url: until for url, until in self._failed_until.items() if url in self.known}
+
+    def available(self, now_s: float) -> list[Url]:
+        return [url for url in self.known if self._failed_until.get(url, now_s) <= now_s]
+
+    def demote(self, url: Url) -> None:
+        """Tries the URL last until the next refresh."""
+        self.known.sort(key=lambda other: other == url)
+
+    def fail(self, url: Url, now_s: float) -> None:
+        self._failed_until[url] = now_s + self._failure_wait_s
+
+
+def client_urls(members: Sequence[RemoteMember]) -> list[Url]:
+    """The client URLs of the voting members; learners reject most requests. Raises ValueError."""
+    return [parse_url(url) for member in members if not member.is_learner for url in member.client_urls]

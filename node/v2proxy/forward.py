@@ -1,0 +1,225 @@
+"""Forwards requests to members and streams their responses back.
+
+A read is tried at each available member. Any other request goes to the next member only if it was certainly not
+executed, because repeating a write could apply it twice.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Final
+
+import h11
+import orjson
+
+from kvorum.node.v2proxy import headers
+from kvorum.node.v2proxy.endpoints import Endpoints
+from kvorum.node.v2proxy.metrics import Metrics
+from kvorum.node.v2proxy.upstream import FAILURES, READ_BYTES, Connection, Pool, host_header, reason
+from kvorum.telemetry.log import Logger
+from kvorum.urls import Url
+from kvorum.wire.exchange import JSON, Request
+
+BODY_MAX_BYTES: Final = 10 << 20
+"""One request's body, which is buffered so that a slow client holds no connection to a member. It is etcd's limit on a
+form, and grows with --max-request-bytes. If exceeded: 413."""
+
+BODY_FACTOR: Final = 6
+"""A form can hold a value and a previous value, with three characters per byte."""
+
+BODIES_MAX_BYTES: Final = 128 << 20
+"""The bodies of all open requests. If exceeded: 503."""
+
+LOOP_DETECTED: Final = 508
+READS: Final = ("GET", "HEAD")
+LOG_INTERVAL_S: Final = 1.0
+
+
+class Dropped(Exception):
+    """The proxy responds with an error of its own. `label` names it in the metrics."""
+
+    def __init__(self, status: int, label: str, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+        self.label = label
+
+
+class Forwarder:
+    """Runs one task per request, and cancels it when the client disconnects."""
+
+    def __init__(self, endpoints: Endpoints, pool: Pool, metrics: Metrics, max_request_bytes: int, log: Logger) -> None:
+        self._body_max_bytes = max(BODY_MAX_BYTES, BODY_FACTOR * max_request_bytes)
+        self._endpoints = endpoints
+        self._pool = pool
+        self._metrics = metrics
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._via = b"1.1 kvorum-" + os.urandom(8).hex().encode()
+        self._open: dict[asyncio.Task[None], Request] = {}
+        self._buffered_bytes = 0
+        self._logged_s = -inf
+
+    def forward(self, request: Request, abort: Callable[[], None]) -> None:
+        """`abort` closes the client's connection, which is the only way to report an incomplete response."""
+        self._metrics.received(request.method)
+        body = bytearray()
+        task = self._loop.create_task(self._serve(request, body))
+        self._open[task] = request
+        task.add_done_callback(partial(self._on_done, body, abort))
+
+        def cancel() -> None:
+            task.cancel()
+
+        request.exchange.on_disconnect = cancel
+
+    async def stop(self, grace_s: float) -> None:
+        """Ends watches now, and other requests after `grace_s`."""
+        for task, request in self._open.items():
+            if _is_watch(request):
+                task.cancel()
+        if self._open:
+            await asyncio.wait(self._open, timeout=grace_s)
+        for task in self._open:
+            task.cancel()
+        if self._open:
+            await asyncio.wait(self._open)
+
+    def _on_done(self, body: bytearray, abort: Callable[[], None], task: asyncio.Task[None]) -> None:
+        request = self._open.pop(task)
+        self._buffered_bytes -= len(body)
+        if not request.exchange.ended:
+            abort()
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._log.error("failed to forward a request", method=request.method, error=repr(error))
+
+    async def _serve(self, request: Request, body: bytearray) -> None:
+        try:
+            if headers.has_passed(request, self._via):
+                raise Dropped(LOOP_DETECTED, "loop", "proxy: a member advertises the address of this proxy")
+            await self._receive(request, body)
+            await self._try_members(request, body)
+        except Dropped as error:
+            self._metrics.dropped(request.method, error.label)
+            request.respond(error.status, (JSON,), orjson.dumps({"message": str(error)}))
+
+    async def _receive(self, request: Request, body: bytearray) -> None:
+        received: asyncio.Future[Dropped | None] = self._loop.create_future()
+
+        def end(error: Dropped | None = None) -> None:
+            if not received.done():
+                received.set_result(error)
+
+        def on_chunk(chunk: bytes) -> None:
+            if len(body) + len(chunk) > self._body_max_bytes:
+                end(Dropped(413, "request_too_large", f"proxy: the request body exceeds {self._body_max_bytes} bytes"))
+            elif self._buffered_bytes + len(chunk) > max(BODIES_MAX_BYTES, self._body_max_bytes):
+                end(Dropped(503, "overloaded", "proxy: too many large requests in flight"))
+            elif not received.done():
+                body.extend(chunk)
+                self._buffered_bytes += len(chunk)
+
+        declared = request.header(b"content-length")
+        if request.header(b"transfer-encoding") is not None or declared not in (None, "0"):
+            request.exchange.stream_body(on_chunk, end)
+            if (error := await received) is not None:
+                raise error
+
+    async def _try_members(self, request: Request, body: bytearray) -> None:
+        urls = self._endpoints.available(self._loop.time())
+        if not urls:
+            raise Dropped(503, "zero_endpoints", "proxy: zero endpoints currently available")
+        for url in urls:
+            try:
+                head = headers.to_member(request, len(body), host_header(url), self._via)
+            except h11.LocalProtocolError as error:
+                raise Dropped(400, "invalid_request", f"proxy: {error}") from None
+            if await self._try(url, request, head, body):
+                return
+        raise Dropped(502, "failed_getting_response", f"proxy: unable to get response from {len(urls)} endpoint(s)")
+
+    async def _try(
+        self, url: Url, request: Request, head: h11.Request, body: bytearray, *, fresh: bool = False
+    ) -> bool:
+        """Returns False if the next member may be tried. Raises Dropped."""
+        started_s = self._loop.time()
+        try:
+            connection = await self._pool.take(url, fresh=fresh)
+        except FAILURES as error:
+            self._fail(url, reason(error))
+            return False
+        was_idle = connection.is_reused
+        try:
+            response = await connection.ask(head, body)
+            if response.status_code == LOOP_DETECTED:
+                self._fail(url, "the URL leads back to this proxy")
+                return False
+            whole = await connection.read_all(READ_BYTES) if _is_short(request, response) else None
+            self._metrics.handled(request.method, response.status_code, self._loop.time() - started_s)
+            fields = headers.to_client(response, allows_origin=bool(request.always))
+            if whole is not None:
+                request.exchange.respond(response.status_code, fields, whole)
+            else:
+                request.exchange.start(response.status_code, fields)
+                await self._stream(connection, request)
+            return True
+        except FAILURES as error:
+            # The loss of an idle connection does not show that the member is down.
+            is_stale = was_idle and not isinstance(error, TimeoutError)
+            if isinstance(error, TimeoutError):
+                self._fail(url, reason(error))
+            elif not is_stale:
+                self._demote(url, reason(error))
+            if request.method not in READS:
+                text = f"proxy: no response from the member ({reason(error)}); the request may have been applied"
+                raise Dropped(502, "failed_sending_request", text) from None
+        finally:
+            self._pool.release(connection, self._loop.time())
+        return is_stale and await self._try(url, request, head, body, fresh=True)
+
+    async def _stream(self, connection: Connection, request: Request) -> None:
+        """Passes each part on as it arrives, and reads no more than the client accepts."""
+        exchange = request.exchange
+        writable = asyncio.Event()
+        exchange.on_writable = writable.set
+        try:
+            while part := await connection.read():
+                exchange.write(part)
+                while not exchange.writable:
+                    writable.clear()
+                    await writable.wait()
+        except FAILURES as error:
+            self._metrics.dropped(request.method, "incomplete_response")
+            if not isinstance(error, TimeoutError):  # --proxy-read-timeout also ends idle watches on healthy members
+                self._demote(connection.url, reason(error))
+        else:
+            exchange.finish()
+
+    def _fail(self, url: Url, why: str) -> None:
+        self._endpoints.fail(url, self._loop.time())
+        self._warn("marked endpoint unavailable", url, why)
+
+    def _demote(self, url: Url, why: str) -> None:
+        """The request itself may have broken the connection, and one client must not make all members unavailable."""
+        self._endpoints.demote(url)
+        self._warn("lost the connection to an endpoint", url, why)
+
+    def _warn(self, msg: str, url: Url, why: str) -> None:
+        now_s = self._loop.time()
+        if now_s - self._logged_s >= LOG_INTERVAL_S:  # a lost member fails all its watches at once
+            self._logged_s = now_s
+            self._log.warn(msg, endpoint=str(url), error=why)
+
+
+def _is_short(request: Request, response: h11.Response) -> bool:
+    """Whether the response is read whole, so that it keeps its Content-Length and a truncated read can be retried."""
+    fields = dict(response.headers)
+    if request.method == "HEAD" or b"transfer-encoding" in fields:
+        return False
+    return response.status_code in (204, 304) or int(fields.get(b"content-length", READ_BYTES + 1)) <= READ_BYTES
+
+
+def _is_watch(request: Request) -> bool:
+    waits = request.query.get("wait", [""])[0].lower() in ("1", "t", "true")
+    return waits or (request.path.startswith("/v3") and request.path.endswith(("/watch", "/observe")))

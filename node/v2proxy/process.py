@@ -1,0 +1,174 @@
+"""Starts, runs and stops the proxy."""
+
+import asyncio
+import gc
+import os
+import random
+import signal
+import socket
+from collections.abc import Mapping, Sequence
+from functools import partial
+from math import inf
+from typing import Final, NoReturn
+
+import uvloop
+
+from kvorum import __version__
+from kvorum.node import datadir, tls
+from kvorum.node.config import Config, ProxyMode
+from kvorum.node.front.http.access import Access
+from kvorum.node.processes import listeners
+from kvorum.node.processes.child import Listener, ListenerKind
+from kvorum.node.start.discovery import discover
+from kvorum.node.v2proxy import contexts, state
+from kvorum.node.v2proxy.clients import Clients, Serve
+from kvorum.node.v2proxy.endpoints import Endpoints
+from kvorum.node.v2proxy.forward import Forwarder
+from kvorum.node.v2proxy.metrics import Metrics
+from kvorum.node.v2proxy.refresh import Refresher
+from kvorum.node.v2proxy.routes import Routes
+from kvorum.node.v2proxy.upstream import Pool
+from kvorum.runtime.exit import StartFailed
+from kvorum.runtime.fd_limits import FdMonitor, raise_fd_limit
+from kvorum.runtime.spawn import STOP_SIGNALS
+from kvorum.runtime.systemd import notify_ready, notify_stopping
+from kvorum.telemetry.log import Logger
+from kvorum.urls import Url
+from kvorum.wire.tls.listener import RejectionLog, TlsListener
+
+CONNECTIONS_MAX: Final = 50_000
+"""Client connections; fewer if the descriptor limit does not allow a connection to a member for each."""
+
+RESERVED_FDS: Final = 64
+TICK_S: Final = 1.0
+CLOSE_GRACE_S: Final = 1.0
+
+
+def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
+    """Runs the proxy, and returns the signal that stopped it.
+
+    Raises StartFailed, DataDirError, ListenFailed, OSError and Interrupted.
+    """
+    gc.enable()
+    datadir.prepare_proxy(config.data_dir, log)
+    tls.prepare(config, log)
+    places = [place for place in listeners.wanted(config) if place[1] is not ListenerKind.PEERS]
+    bound = listeners.bind(places, config.socket_reuse_port)
+    try:
+        peers = _peers(config, log)
+        lock_fd = datadir.lock_proxy(config.data_dir)
+        try:
+            listeners.listen(bound)
+            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+                return runner.run(_serve(config, peers, bound, environ, log))
+        finally:
+            os.close(lock_fd)
+    finally:
+        listeners.close(bound)
+
+
+def _peers(config: Config, log: Logger) -> list[Url]:
+    peers = state.read_peers(config.data_dir)
+    if peers:
+        log.info("using the peer URLs saved in the data directory; bootstrap flags are ignored")
+        return peers
+    cluster = dict(config.initial_cluster) or discover(config, log, registers=False)
+    peers = sorted({url for urls in cluster.values() for url in urls})
+    if not peers:
+        raise StartFailed("the proxy found no peer URLs")
+    return peers
+
+
+async def _serve(
+    config: Config, peers: Sequence[Url], bound: Sequence[Listener], environ: Mapping[str, str], log: Logger
+) -> int:
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(
+        lambda _, context: log.error("unexpected error", error=repr(context.get("exception") or context["message"]))
+    )
+    stopped: asyncio.Future[int] = loop.create_future()
+
+    def on_signal(number: int) -> None:
+        if not stopped.done():
+            stopped.set_result(number)
+
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, on_signal, number)
+    settings = config.v2_proxy
+    read_only = settings.mode is ProxyMode.READONLY
+    endpoints, metrics = Endpoints(settings.failure_wait_s, random.shuffle), Metrics()
+    pool = Pool(contexts.to_client_urls(config, log), settings)
+    forwarder = Forwarder(endpoints, pool, metrics, config.max_request_bytes, log)
+    routes = Routes(endpoints, forwarder, metrics, read_only=read_only)
+    refresher = Refresher(config, peers, endpoints, contexts.connecting(config.peer_tls, log), log)
+    clients = Clients(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))
+    opened = [
+        await _open([one for one in bound if one.fd == fd], clients, routes, config, log)
+        for fd in dict.fromkeys(one.fd for one in bound)
+    ]
+    log.info(
+        "starting a v2 proxy",
+        kvorum_version=__version__,
+        read_only=read_only,
+        data_dir=config.data_dir,
+        peer_urls=[str(url) for url in peers],
+        listen_urls=[str(one.url) for one in bound],
+    )
+
+    def on_ready() -> None:
+        log.info("ready to serve client requests")
+        notify_ready(environ, log)
+
+    tasks = [loop.create_task(refresher.run(on_ready)), loop.create_task(_tick(clients, pool, log))]
+    waited: list[asyncio.Future[int] | asyncio.Task[NoReturn]] = [stopped, *tasks]
+    await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
+    for task in tasks:
+        if task.done():
+            raise StartFailed(f"the proxy cannot continue: {task.exception()!r}")
+        task.cancel()
+    log.info("received signal; shutting down", signal=signal.Signals(stopped.result()).name)
+    notify_stopping(environ, log)
+    for listener in opened:
+        listener.close()
+    listeners.release(bound)
+    clients.drain()
+    await forwarder.stop(config.request_timeout_s)
+    await clients.close(CLOSE_GRACE_S)
+    pool.expire(inf)
+    log.info("closed v2 proxy")
+    return stopped.result()
+
+
+async def _tick(clients: Clients, pool: Pool, log: Logger) -> NoReturn:
+    descriptors = FdMonitor(log)
+    while True:
+        await asyncio.sleep(TICK_S)
+        now_s = asyncio.get_running_loop().time()
+        clients.tick(now_s)
+        pool.expire(now_s)
+        descriptors.look(now_s)
+
+
+async def _open(
+    sharing: Sequence[Listener], clients: Clients, routes: Routes, config: Config, log: Logger
+) -> asyncio.Server | TlsListener:
+    """Serves one socket, which a TLS and a plaintext listener may share."""
+
+    def handler(listener: Listener) -> Serve:
+        if listener.serves is ListenerKind.METRICS:
+            return routes.serve_monitor
+        access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
+        return partial(routes.serve_client, access)
+
+    loop = asyncio.get_running_loop()
+    sock = socket.socket(fileno=os.dup(sharing[0].fd))
+    sock.setblocking(False)
+    factories = {one.is_secure: partial(clients.protocol, handler(one)) for one in sharing}
+    if True in factories:
+        assert config.client_tls is not None, "a secure listener without TLS settings"
+        refusals = RejectionLog(log, "rejected connection on client endpoint", loop.time)
+        secure = contexts.listening(config.client_tls, log)
+        return TlsListener(sock, secure, factories[True], refusals, log, plain=factories.get(False))
+    if sock.family == socket.AF_UNIX:
+        return await loop.create_unix_server(factories[False], sock=sock, backlog=listeners.BACKLOG)
+    return await loop.create_server(factories[False], sock=sock, backlog=listeners.BACKLOG)

@@ -1,0 +1,90 @@
+"""Keeps the proxy's endpoints current by reading /members at the cluster's peer URLs."""
+
+import asyncio
+import ssl
+from collections.abc import Callable, Sequence
+from typing import Final, NoReturn
+
+import h11
+
+from kvorum.node.config import Config
+from kvorum.node.datadir import DataDirError
+from kvorum.node.start.remote_cluster import RemoteMember, read_members
+from kvorum.node.v2proxy import state
+from kvorum.node.v2proxy.endpoints import Endpoints, client_urls
+from kvorum.node.v2proxy.upstream import FAILURES, connect, host_header, reason
+from kvorum.telemetry.log import Logger
+from kvorum.urls import Url, parse_url
+
+RETRY_S: Final = 1.0
+"""The refresh interval while no endpoint is known."""
+
+TIMEOUT_S: Final = 5.0
+MEMBERS_MAX_BYTES: Final = 1 << 20
+
+
+class Refresher:
+    """A failed refresh keeps the previous endpoints."""
+
+    def __init__(
+        self, config: Config, peers: Sequence[Url], endpoints: Endpoints, tls: ssl.SSLContext, log: Logger
+    ) -> None:
+        self._config = config
+        self._peers = list(peers)
+        self._saved: list[Url] = []
+        self._endpoints = endpoints
+        self._tls = tls
+        self._log = log
+        self._errors: dict[Url, str] = {}  # a lasting error is logged once
+
+    async def run(self, on_ready: Callable[[], None]) -> NoReturn:
+        """Calls `on_ready` when the first endpoint is known."""
+        interval_s = self._config.v2_proxy.refresh_interval_s
+        is_ready = False
+        while True:
+            await self._refresh()
+            if self._endpoints.known and not is_ready:
+                is_ready = True
+                on_ready()
+            await asyncio.sleep(interval_s if self._endpoints.known else min(interval_s, RETRY_S))
+
+    async def _refresh(self) -> None:
+        for peer in self._peers:
+            try:
+                members = await self._ask(peer)
+                urls = client_urls(members)
+            except (*FAILURES, ValueError, h11.LocalProtocolError) as error:
+                if self._errors.get(peer) != reason(error):
+                    self._log.warn("failed to get cluster response", address=f"{peer}/members", error=reason(error))
+                self._errors[peer] = reason(error)
+                continue
+            self._errors.pop(peer, None)
+            if not urls:  # this member is still starting
+                continue
+            if set(urls) != set(self._endpoints.known):
+                self._log.info("proxy endpoints changed", endpoints=sorted(map(str, urls)))
+            self._endpoints.replace(urls)
+            self._peers = sorted({parse_url(url) for member in members for url in member.peer_urls}) or self._peers
+            self._errors = {url: error for url, error in self._errors.items() if url in self._peers}
+            await self._save()
+            return
+
+    async def _ask(self, peer: Url) -> tuple[RemoteMember, ...]:
+        async with asyncio.timeout(TIMEOUT_S):
+            connection = await connect(peer, self._tls, self._config.v2_proxy, self._config.peer_tls.local_host)
+            try:
+                request = h11.Request(method="GET", target="/members", headers=[(b"Host", host_header(peer))])
+                response = await connection.ask(request, b"")
+                if response.status_code != 200:
+                    raise ValueError(f"status {response.status_code}")
+                return read_members(await connection.read_all(MEMBERS_MAX_BYTES))
+            finally:
+                connection.close()
+
+    async def _save(self) -> None:
+        if self._peers != self._saved:
+            try:
+                await asyncio.to_thread(state.write_peers, self._config.data_dir, self._peers)
+                self._saved = self._peers
+            except DataDirError as error:  # forwarding does not need the file; the next refresh tries again
+                self._log.warn("failed to save the cluster's peer URLs", error=str(error))

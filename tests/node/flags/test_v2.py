@@ -1,0 +1,106 @@
+"""The flags of the v2 API, its discovery and proxy mode (behaviour S43, S45)."""
+
+import pytest
+
+from kvorum.node.config import ProxyMode
+from kvorum.node.flags import Start
+from kvorum.node.flags.command_line import shown
+from tests.node.flags.parsed import config, error, run
+
+URL = "https://user:secret@d.example/token"
+SETTINGS = {
+    "enable-v2": "true",
+    "v2-deprecation": "not-yet",
+    "discovery": URL,
+    "discovery-proxy": "user:secret@p.example:3128",
+    "discovery-fallback": "proxy",
+    "proxy": "on",
+    "proxy-failure-wait": "1",
+    "proxy-refresh-interval": "2",
+    "proxy-dial-timeout": "3",
+    "proxy-write-timeout": "0",
+    "proxy-read-timeout": "5",
+}
+ARGUMENTS = [f"--{name}={value}" for name, value in SETTINGS.items()]
+ENVIRON = {"ETCD_" + name.upper().replace("-", "_"): value for name, value in SETTINGS.items()}
+
+
+def test_command_line_environment_and_file_agree():
+    given = config(*ARGUMENTS)
+    assert given.enable_v2
+    assert given.initial_cluster == ()
+    assert given.v2_discovery[:3] == (URL, "http://user:secret@p.example:3128", True)
+    assert given.v2_proxy == (ProxyMode.ON, 0.001, 0.002, 0.003, None, 0.005, None)
+    assert config(environ=ENVIRON) == given
+    text = "".join(f"{name}: {value}\n" for name, value in SETTINGS.items())
+    assert config("--config-file=f", files={"f": text.encode()}) == given
+
+
+def test_defaults():
+    assert config().v2_proxy == (ProxyMode.OFF, 5, 30, 1, 5, None, None)
+    assert config().v2_discovery is None
+    assert not config(f"--discovery={URL}").v2_discovery.falls_back_to_proxy
+
+
+def test_urls_are_not_logged():
+    assert "secret" not in repr((shown(ARGUMENTS), run(environ=ENVIRON)))
+    assert shown(["--discovery", URL]) == ["--discovery", "***"]
+
+
+@pytest.mark.parametrize("stage", ["write-only", "write-only-skip-check", "write-only-drop-data", "gone"])
+def test_a_deprecation_stage_forbids_v2(stage):
+    """S43."""
+    assert config("--enable-v2").enable_v2
+    assert not config(f"--v2-deprecation={stage}").enable_v2
+    text = f"--enable-v2 and --v2-deprecation={stage} are mutually exclusive"
+    assert error("--enable-v2", f"--v2-deprecation={stage}") == ("failed to verify flags", text)
+
+
+@pytest.mark.parametrize("key", ["proxy", "discovery-fallback", "v2-deprecation"])
+def test_the_file_has_the_same_choices(key):
+    _, text = error("--config-file=f", files={"f": f"{key}: x".encode()})
+    assert text.startswith(f'invalid value "x" for {key}: expected one of ')
+
+
+@pytest.mark.parametrize(
+    "url", ["secret", "ftp://a/secret", "http:///secret", "http://a:secret", "http://[secret", "http://a..b/secret"]
+    + [f"http://a/secret{char}" for char in " ?#é\n"],
+)  # fmt: skip
+def test_an_invalid_url_is_refused_and_not_shown(url):
+    _, text = error(f"--discovery={url}")
+    assert text.startswith("--discovery must have the form")
+    assert "secret" not in text
+
+
+@pytest.mark.parametrize(
+    ("argument", "start"),
+    [
+        ("--initial-cluster=a=http://a:1", "multiple discovery or bootstrap flags are set"),
+        ("--discovery-srv=a", "multiple discovery or bootstrap flags are set"),
+        ("--discovery-endpoints=a:1", "multiple discovery or bootstrap flags are set"),
+        ("--discovery-proxy=socks5://a:1", "--discovery-proxy must have the form http://"),
+        ("--discovery-cert=c", "--discovery-cert and --discovery-key must be set together"),
+        ("--proxy-refresh-interval=0", "--proxy-refresh-interval must be >0"),
+    ],
+)
+def test_invalid_combinations(argument, start):
+    assert error(f"--discovery={URL}", argument)[1].startswith(start)
+
+
+def test_a_proxy_needs_no_name_and_no_advertised_url():
+    result = run("--proxy=on", "--listen-client-urls=http://127.0.0.1:1", "--data-dir=d", "--proxy-read-timeout=1")
+    assert isinstance(result, Start)
+    assert result.notes == ()
+
+
+def test_a_proxy_prefers_the_client_tls_settings():
+    peer = ("--proxy=on", "--peer-cert-file=pc", "--peer-key-file=pk", "--peer-trusted-ca-file=pca")
+    client = ("--cert-file=c", "--key-file=k", "--trusted-ca-file=ca")
+    assert config(*peer).v2_proxy.tls is None
+    tls = config(*peer, *client).v2_proxy.tls
+    assert (tls.client_cert_file, tls.client_key_file, tls.trusted_ca_file, tls.auto) == ("c", "k", "ca", False)
+    tls = config(*peer, *client, "--client-cert-file=cc", "--client-key-file=ck").v2_proxy.tls
+    assert (tls.client_cert_file, tls.client_key_file) == ("cc", "ck")
+    tls = config("--proxy=on", "--trusted-ca-file=ca").v2_proxy.tls
+    assert (tls.client_cert_file, tls.trusted_ca_file) == ("", "ca")
+    assert config("--proxy=on", "--auto-tls").v2_proxy.tls.auto

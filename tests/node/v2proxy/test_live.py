@@ -1,0 +1,140 @@
+"""A real proxy process in front of kvorum and etcd."""
+
+import contextlib
+import json
+import signal
+import socket
+import ssl
+from http.client import IncompleteRead
+from urllib.request import urlopen
+
+import pytest
+
+from loadtest.harness.cluster import ask, running_cluster
+from loadtest.harness.launcher import Kind, Port, Server, running, wait_until
+from tests.node.raft.peers.certificates import Authority
+from tests.node.test_discovery import TOKEN, announce
+from tests.v2 import FLAGS, V2
+
+PATIENCE_S = 60
+
+
+def call(server, method, path, tls=None, auth=None, **more):
+    return V2(server.address, tls, auth).call(method, path, headers={"Connection": "close"}, **more)
+
+
+def proxy_of(member, directory, flags=None):
+    return Server(Kind.KVORUM, directory, {"proxy": "on", "initial-cluster": f"m={member.peer_url}", **(flags or {})})
+
+
+@pytest.mark.parametrize("kind", list(Kind))
+def test_requests_watches_and_a_restart(kind, tmp_path):
+    with running(kind, FLAGS) as member, Port() as port, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(tmp_path / "notify"))
+        systemd.settimeout(PATIENCE_S)
+        monitor = f"http://127.0.0.1:{port.number}"
+        proxy = proxy_of(member, tmp_path, {"listen-metrics-urls": monitor})
+        proxy.environment["NOTIFY_SOCKET"] = str(tmp_path / "notify")
+        with proxy:
+            assert systemd.recv(100) == b"READY=1"
+            assert call(proxy, "GET", "config/local/proxy").json == {"endpoints": [f"http://{member.address}"]}
+            with V2(proxy.address).open("keys/k", {"stream": "true"}) as watch:
+                for value in ("1", "x" * 200_000):
+                    written = call(proxy, "PUT", "keys/k", form={"value": value})
+                    assert watch.next() == written.json
+                direct, proxied = (call(server, "GET", "keys/k") for server in (member, proxy))
+                assert (proxied.status, proxied.index, proxied.body) == (200, direct.index, direct.body)
+                assert call(proxy, "HEAD", "keys/k").index == direct.index
+                assert call(proxy, "GET", "keys/none").json["errorCode"] == 100
+                assert "header" in ask(proxy.address, "/v3/kv/put", {"key": "aw=="}, PATIENCE_S)
+                with urlopen(f"{monitor}/metrics", timeout=PATIENCE_S) as page:
+                    assert b'etcd_proxy_requests_total{method="PUT"} 2\n' in page.read()
+                with urlopen(f"{monitor}/health", timeout=PATIENCE_S) as page:
+                    assert json.load(page)["health"] == "true"
+                assert proxy.stop() == -signal.SIGTERM
+                assert systemd.recv(100) == b"STOPPING=1"
+                with pytest.raises(IncompleteRead):
+                    watch.response.read()
+            assert json.loads((proxy.data_dir / "proxy/cluster").read_text()) == {"PeerURLs": [member.peer_url]}
+            proxy.flags = {}  # the data directory makes it a proxy, and names the cluster
+            proxy.start()
+            assert call(proxy, "GET", "keys/k").body == direct.body
+            assert proxy.logged('"level":"error"') == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", list(Kind))
+def test_it_learns_all_members_and_survives_the_loss_of_each(kind, tmp_path):
+    with running_cluster(kind, 3, FLAGS) as cluster:
+        flags = {"proxy-refresh-interval": "100", "proxy-failure-wait": "100"}
+        with proxy_of(cluster.members[0], tmp_path, flags) as proxy:
+            wait_until(lambda: len(call(proxy, "GET", "config/local/proxy").json["endpoints"]) == 3, "all", PATIENCE_S)
+            for member in cluster.members:
+                member.kill()
+                assert all(call(proxy, "GET", "keys/").status == 200 for _ in range(20))
+                wait_until(lambda: call(proxy, "PUT", "keys/k").status in (200, 201), "a write", PATIENCE_S)
+                proxy.restart()
+                assert call(proxy, "GET", "keys/").status == 200
+                member.start()
+
+
+@pytest.mark.full
+def test_it_waits_for_its_cluster_and_finds_it_by_v3_discovery(tmp_path):
+    with running(Kind.KVORUM) as service, contextlib.ExitStack() as stack:
+        announce(service, "1")
+        flags = {"initial-cluster": "", "discovery-endpoints": service.address, "discovery-token": TOKEN, **FLAGS}
+        proxy = Server(Kind.KVORUM, tmp_path / "proxy", {**flags, "proxy": "readonly"}, "proxy")
+        stack.callback(proxy.close)
+        proxy.launch()
+        stack.enter_context(Server(Kind.KVORUM, tmp_path / "member", flags))
+        proxy.wait_ready(PATIENCE_S)
+        assert [call(proxy, method, "keys/").status for method in ("GET", "PUT")] == [200, 501]
+
+
+def handshake(server, context):
+    sock = socket.create_connection(server.address.split(":"), PATIENCE_S)
+    return context.wrap_socket(sock, server_hostname="localhost")
+
+
+def secure(server, authority, files):
+    for side in ("", "peer-"):
+        server.flags |= {f"{side}cert-file": str(files.certificate), f"{side}key-file": str(files.key)}
+        server.flags |= {f"{side}trusted-ca-file": str(authority.file), f"{side}client-cert-auth": "true"}
+    server.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{server.address}")
+    peer = f"https://{server.peer_address}"
+    server.flags |= dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), peer)
+    server.flags.setdefault("initial-cluster", f"{server.name}={peer}")
+    return server
+
+
+@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)])
+def test_mtls_on_both_sides_and_the_user_of_anonymous_requests(kind, tmp_path):
+    authority = Authority(tmp_path, "ca")
+    own, named, unnamed = (authority.certificate(name) for name in ("client", "root", ""))
+    tls, without_certificate = (ssl.create_default_context(cafile=authority.file) for _ in range(2))
+    tls.load_cert_chain(own.certificate, own.key)
+    tls.set_alpn_protocols(["h2", "http/1.1"])
+    member = secure(Server(kind, tmp_path / "m", {**FLAGS, "bcrypt-cost": "4"}), authority, authority.certificate("m"))
+    with member, secure(proxy_of(member, tmp_path / "p"), authority, named) as proxy:
+        assert call(proxy, "PUT", "auth/users/root", tls, json={"user": "root", "password": "p"}).status == 201
+        assert call(proxy, "PUT", "auth/enable", tls).status == 200
+        with handshake(proxy, tls) as session:
+            assert session.selected_alpn_protocol() == "http/1.1"
+        with (
+            pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"),
+            handshake(proxy, without_certificate) as session,
+        ):
+            session.recv(1)
+        assert call(proxy, "GET", "auth/users", tls).status == 200  # as the user that the proxy's certificate names
+        assert [line["common-name"] for line in proxy.logged("without credentials")] == ["root"]
+        proxy.flags |= {"client-cert-file": str(unnamed.certificate), "client-key-file": str(unnamed.key)}
+        proxy.restart()
+        assert len(proxy.logged("without credentials")) == 1
+        users = (None, ("root", "wrong"), ("root", "p"))
+        anonymous = 401 if kind is Kind.KVORUM else 502
+        if kind is Kind.REFERENCE:  # also without a proxy, it drops the connection if the certificate names no user
+            with pytest.raises(ConnectionError):
+                call(member, "GET", "auth/users", tls)
+        assert [call(proxy, "GET", "auth/users", tls, user).status for user in users] == [anonymous, 401, 200]
+        with V2(proxy.address, tls, users[-1]).open("keys/k") as watch:
+            assert call(proxy, "PUT", "keys/k", tls, users[-1]).json["node"] == watch.next()["node"]
