@@ -31,7 +31,7 @@ class Domain:
         self._records = {f"_{service}._tcp.example.com": found for service, found in records.items()}
         self.lines: list[dict[str, object]] = []
 
-    def members(self, name: str, advertised: str, suffix: str = "") -> dict[str, list[str]]:
+    def members(self, name: str | None, advertised: str, suffix: str = "") -> dict[str, list[str]]:
         log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         urls = parse_urls(advertised)
         found = discover(name, "example.com", suffix, urls, self._services, self._resolve, log)
@@ -70,6 +70,9 @@ class TestRules:
             "failed to resolve during SRV discovery",
             "got bootstrap from DNS for etcd-server",
         ]
+
+    def test_a_proxy_need_not_be_listed(self) -> None:
+        assert Domain({"etcd-server": [A]}).members(None, "") == {"0": ["http://a.example.com:2380"]}
 
     def test_secure_members_have_a_service_of_their_own(self) -> None:
         domain = Domain({"etcd-server-ssl": [A], "etcd-server": [("10.0.0.9", 7)]})

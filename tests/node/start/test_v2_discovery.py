@@ -60,7 +60,7 @@ def failure(member):
     ("service", "kind"),
     [
         (Kind.KVORUM, Kind.KVORUM),
-        (Kind.KVORUM, Kind.REFERENCE),
+        pytest.param(Kind.KVORUM, Kind.REFERENCE, marks=pytest.mark.full),
         pytest.param(Kind.REFERENCE, Kind.KVORUM, marks=pytest.mark.full),
     ],
 )
@@ -163,6 +163,7 @@ def test_through_an_http_proxy_with_credentials(services, launch):
     assert "s3cr3t" not in member.log_path.read_text()
 
 
+@pytest.mark.full
 def test_through_a_tunnel_with_mtls(launch, tmp_path):
     authority = Authority(tmp_path, "ca")
     files = authority.certificate("service")
