@@ -136,7 +136,7 @@ def _target(session: Session) -> Callable[[Source], Target]:
 
 
 def _copy(target: Target, batches: Sequence[Sequence[Item]], report: Report, bar: ProgressBar) -> None:
-    """Copies concurrently. After a failure no batch starts, and those in flight are still reported."""
+    """Copies concurrently. After a failure or signal no batch starts, and those in flight are still reported."""
     finished: SimpleQueue[Future[list[Outcome]]] = SimpleQueue()
     failure: BaseException | None = None
     started = ended = 0
@@ -147,7 +147,13 @@ def _copy(target: Target, batches: Sequence[Sequence[Item]], report: Report, bar
                 started += 1
             if ended == started:
                 break
-            future = finished.get()
+            try:
+                future = finished.get()
+            except Stopped as stop:
+                if failure is not None:
+                    raise
+                failure = stop
+                continue
             ended += 1
             if future.exception() is None:
                 report.add(future.result())
