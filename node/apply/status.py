@@ -65,13 +65,13 @@ def v2_metrics(counts: dict[str, int]) -> MetricValues:
         one: one for one in ("create", "update", "delete", "compareAndSwap", "compareAndDelete")
     }
 
-    def by_action(names: dict[str, str], ending: str) -> list[list[Any]]:
-        return [[[action], counts.get(name + ending, 0)] for action, name in names.items()]
+    def by_action(names: dict[str, str], *endings: str) -> list[list[Any]]:
+        return [[[action], sum(counts.get(name + one, 0) for one in endings)] for action, name in names.items()]
 
     return {
-        "etcd_debugging_store_reads_total": by_action({"get": "gets"}, "Success"),
+        "etcd_debugging_store_reads_total": by_action({"get": "gets"}, "Success", "Fail"),
         "etcd_debugging_store_reads_failed_total": by_action({"get": "gets"}, "Fail"),
-        "etcd_debugging_store_writes_total": by_action(writes, "Success"),
+        "etcd_debugging_store_writes_total": by_action(writes, "Success", "Fail"),
         "etcd_debugging_store_writes_failed_total": by_action(writes, "Fail"),
         "etcd_debugging_store_expires_total": counts.get("expireCount", 0),
     }

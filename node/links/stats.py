@@ -232,9 +232,13 @@ _WATCH: Final = (
 )
 
 _V2: Final = (
-    _counter("etcd_debugging_store_reads_total", "Successful v2 reads at this member (--enable-v2).", "action"),
+    _counter(
+        "etcd_debugging_store_reads_total", "v2 reads at this member, including failed ones (--enable-v2).", "action"
+    ),
     _counter("etcd_debugging_store_reads_failed_total", "Failed v2 reads at this member (--enable-v2).", "action"),
-    _counter("etcd_debugging_store_writes_total", "Successful v2 writes in the cluster (--enable-v2).", "action"),
+    _counter(
+        "etcd_debugging_store_writes_total", "v2 writes in the cluster, including failed ones (--enable-v2).", "action"
+    ),
     _counter("etcd_debugging_store_writes_failed_total", "Failed v2 writes in the cluster (--enable-v2).", "action"),
     _counter("etcd_debugging_store_expires_total", "Expired v2 keys and directories (--enable-v2)."),
     _counter("etcd_debugging_store_watch_requests_total", "v2 watch requests at this member (--enable-v2)."),

@@ -282,6 +282,7 @@ def test_the_right_data_or_an_explicit_error(number, originals, server, io_error
             assert not is_verified
             assert fingerprint(server.data_dir) == before
             return
-    if failed_routes(server, original):
+    if failed := failed_routes(server, original):
+        print(f"explicit errors: {failed}")
         assert not is_verified
         assert server.logged(path.name), "the log names the file"

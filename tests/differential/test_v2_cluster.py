@@ -201,7 +201,9 @@ def test_store_counters_and_metrics(clusters, cluster):
         assert changes == dict.fromkeys(changes, 1) | unchanged
         after = metrics(server)
         expected = {("watchers",): 8, ("watch_requests_total",): 8, ("expires_total",): 1}
-        expected |= {(name, "compareAndSwap"): 1 for name in ("writes_total", "writes_failed_total")}
+        expected["writes_total", "compareAndSwap"] = 2
+        if cluster.kind is Kind.KVORUM:  # etcd 3.5.1 does not export it
+            expected["writes_failed_total", "compareAndSwap"] = 1
         assert {name: after[name] - metrics_before.get(name, 0) for name in expected} == expected
         watches.close()
         wait_until(lambda: store()["watchers"] == 0, "the watches to end")
