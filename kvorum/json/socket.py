@@ -154,6 +154,11 @@ class JsonSocket(asyncio.Protocol):
         """See Exchange."""
         return self._transport is not None and not self._congested
 
+    def abort(self) -> None:
+        """See Exchange."""
+        if self._transport is not None:
+            self._transport.abort()
+
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         """See Exchange."""
         self._on_chunk = on_chunk

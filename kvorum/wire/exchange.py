@@ -64,6 +64,9 @@ class Exchange(Protocol):
     def finish(self) -> None:
         """Finishes a chunked response."""
 
+    def abort(self) -> None:
+        """Drops the exchange, so that the client sees an incomplete response. Calls `on_disconnect`."""
+
     def switch(self, headers: Fields, protocol: asyncio.Protocol) -> bool:
         """Responds with 101 and hands the connection to `protocol`. Returns False, with no effect, if it cannot."""
 

@@ -73,9 +73,9 @@ class Http1Exchange:
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         """Call `on_chunk` with each part of the body as it comes, then `on_end`."""
-        self._on_chunk = on_chunk
-        self._on_end = on_end
-        if self._connection is not None:
+        if self._connection is not None:  # otherwise nothing would release the callbacks
+            self._on_chunk = on_chunk
+            self._on_end = on_end
             self._connection.want_body()
 
     def pause_reading(self) -> None:
@@ -114,6 +114,12 @@ class Http1Exchange:
         """End a reply that `start` began."""
         if not self.ended:
             self._finish()
+
+    def abort(self) -> None:
+        """Closes the connection, which tells the client that the response is incomplete. Calls `on_disconnect`."""
+        if (connection := self._connection) is not None:
+            self.lose()
+            connection.abort()
 
     def switch(self, headers: Headers, protocol: asyncio.Protocol) -> bool:
         """Responds with 101 and hands the transport to another protocol, such as WebSocket, calling its

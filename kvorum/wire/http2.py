@@ -107,9 +107,10 @@ class Http2Exchange(Stream):
 
     def stream_body(self, on_chunk: Callable[[bytes], None], on_end: Callable[[], None]) -> None:
         """Call `on_chunk` with each part of the body as it comes, then `on_end`."""
-        self._on_chunk = on_chunk
-        self._on_end = on_end
-        self.resume_reading()
+        if not self.ended:  # otherwise nothing would release the callbacks
+            self._on_chunk = on_chunk
+            self._on_end = on_end
+            self.resume_reading()
 
     def pause_reading(self) -> None:
         """Pauses delivery of the body; at most one stream window is buffered."""
@@ -155,6 +156,11 @@ class Http2Exchange(Stream):
         if not self.ended:
             self._release()
             self._connection.send_tail(self, frames.head(frames.DATA, frames.END_STREAM, self.id, 0))
+
+    def abort(self) -> None:
+        """Resets the stream, which tells the client that the response is incomplete. Calls `on_disconnect`."""
+        if not self.ended:
+            self._abort()
 
     def switch(self, _headers: Headers, _protocol: "asyncio.Protocol") -> bool:
         """Always False: HTTP/2 has no upgrade, and WebSocket over HTTP/2 (RFC 8441) is not supported."""

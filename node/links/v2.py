@@ -160,15 +160,16 @@ _ERRORS: Final = {
 
 NO_CREDENTIALS: Final = "Insufficient credentials"
 
-_REPLACED: Final = dict.fromkeys(range(0xDC80, 0xDD00), "\ufffd")
-
 
 def as_text(data: bytes) -> str:
     """Each invalid byte becomes U+FFFD, as in Go; Python's `replace` would merge a truncated sequence."""
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return data.decode(errors="surrogateescape").translate(_REPLACED)
+        # Encoding turns each escaped byte into "?", so real ones are hidden first. `translate` takes ten times as long.
+        hidden = data.replace(b"\0", b"\0\1").replace(b"?", b"\0\2")
+        replaced = hidden.decode(errors="surrogateescape").encode(errors="replace").replace(b"?", "\ufffd".encode())
+        return replaced.replace(b"\0\2", b"?").replace(b"\0\1", b"\0").decode()
 
 
 class KeysError(Exception):

@@ -60,6 +60,8 @@ APPLY: Final = int(Process.APPLY)
 CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.CATALOG_CHANGE, Op.RETIRE_ALL})
 """Operations that change which checks later requests need."""
 
+HAS_FOLLOW_UP: Final = CHANGES_CHECKS | {Op.V2_WRITE}
+
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100
 """Slice size limit (1 to 5 ms of work), and the overhead charged per request on top of its body."""
@@ -262,8 +264,11 @@ class StateMachine(KeyspaceMachine):
                         self._physical.wait(batch.origin, sequence, reply)
                 elif mine:
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
-                if op in CHANGES_CHECKS:
-                    execute = self._checked()
+                if op in HAS_FOLLOW_UP:
+                    if op in CHANGES_CHECKS:
+                        execute = self._checked()
+                    else:
+                        spent += self.load_v2().cost_bytes
             sequence += 1
             self.requests += 1
         self._requests_done = sequence - begun

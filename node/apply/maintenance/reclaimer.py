@@ -19,6 +19,9 @@ at most 1.5 bytes per byte freed."""
 
 REWRITTEN_SHARE: Final = 0.25
 
+V2_FREED_BYTES: Final = 16 * MIB
+"""The v2 tree has no compactions, so garbage is estimated whenever it has freed this much."""
+
 SPARE_FILES: Final = 128
 MEAN_FILE_BYTES: Final = 4 * MIB
 """Each flush with a large value makes a blob file. Small ones are merged when there are this many more than needed."""
@@ -99,10 +102,14 @@ class Reclaimer:
     def _has_garbage(self) -> bool:
         blobs, compaction = self._database.blob_usage, self._store.compaction
         finished = compaction.finished_revision + (self._others.reclaims if self._others else 0)
+        v2 = self._store.v2
+        if v2 is not None:
+            finished += 1 + v2.freed_bytes // V2_FREED_BYTES
         if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
             used_bytes = self._store.sizes()[1] + (self._others.used_bytes() if self._others else 0)
+            used_bytes += v2.window_bytes if v2 is not None else 0
             blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
         return needs_rewrite(blobs, self._database.table_bytes)
 

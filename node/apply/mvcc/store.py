@@ -5,6 +5,7 @@ atomically. A failed commit loses nothing: it can be retried, and reads continue
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from struct import Struct
 from typing import Any, Final
 
@@ -82,14 +83,28 @@ class _Ready(SlicedRead):
         return self._reply
 
 
+@dataclass(slots=True)
+class V2Usage:
+    """The v2 tree's share of the database. Only `size_bytes` counts toward the quota."""
+
+    size_bytes: int
+    window_bytes: int
+    freed_bytes: int = 0
+    """By how much their sum has shrunk since the start."""
+
+    def update(self, size_bytes: int, window_bytes: int) -> None:
+        """Takes the sizes after a write."""
+        self.freed_bytes += max(0, self.size_bytes + self.window_bytes - size_bytes - window_bytes)
+        self.size_bytes, self.window_bytes = size_bytes, window_bytes
+
+
 class Store:
     """The MVCC store over one database.
 
     Requests must be validated (`kvorum.node.check`). Any remaining failure raises `ApiError` before the first write.
     """
 
-    v2_bytes = 0
-    """The size of the v2 tree, which shares the default keyspace's quota."""
+    v2: V2Usage | None = None
 
     def __init__(
         self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int | CachePool = CACHE_BYTES
@@ -363,7 +378,9 @@ class Store:
         with its key and revision; the quota applies to it.
         """
         size_bytes = self.database.size_bytes
-        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes) + self.v2_bytes
+        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes) + (
+            self.v2.size_bytes if self.v2 else 0
+        )
         return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, kept_bytes)
 
     def close(self) -> None:

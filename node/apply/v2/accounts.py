@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -85,6 +86,9 @@ class Accounts:
         """The response for `enable`, `users`, `users/NAME`, `roles` or `roles/NAME`. Raises HttpError."""
         match as_text(path).split("/"):
             case ["users"]:
+                held = Counter(role for user in self._users.values() for role in user["roles"] or ())
+                if sum(count * len(orjson.dumps(self._roles.get(role))) for role, count in held.items()) > MAX_BYTES:
+                    raise _error(400, f"the users' roles exceed {MAX_BYTES} bytes together: get each user by name")
                 users = [
                     self._show_user(name, lambda role: role == ROOT or role in self._roles)
                     for name in sorted(self._users)

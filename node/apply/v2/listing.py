@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
@@ -15,6 +16,9 @@ from kvorum.node.apply.v2.rows import NAME_AT, NODES, Node, children_of, unpack_
 from kvorum.node.links.v2 import RECURSIVE, Request
 
 SLICE_BYTES: Final = 1 << 20
+MAX_BYTES: Final = 256 << 20
+"""Each child repeats its path, so a listing can be far larger than the data that counts toward the quota."""
+
 ROWS_PER_NODE: Final = 3
 """A node takes about as long as this many rows of a range."""
 
@@ -48,6 +52,8 @@ class Listing(SlicedRead):
             self._size_bytes += len(part)
             if self._size_bytes >= until_bytes:
                 break
+        if self._size_bytes > MAX_BYTES:
+            raise ApiError(Status(Code.RESOURCE_EXHAUSTED, f"the listing exceeds {MAX_BYTES} bytes: list it in parts"))
         self._pieces.append(b"".join(parts))
         return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < until_bytes else None
 

@@ -8,12 +8,12 @@ from typing import Final
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
-from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.apply.mvcc.store import Store, V2Usage
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.v2 import render, rows
 from kvorum.node.apply.v2.accounts import READ, WRITE, Accounts, Unverified
 from kvorum.node.apply.v2.listing import Listing
-from kvorum.node.apply.v2.tree import NAMES, Tree
+from kvorum.node.apply.v2.tree import NAMES, SWEEP_COST, Tree
 from kvorum.node.links import v2
 from kvorum.node.links.requests import V2_EVENTS_SEQUENCE
 from kvorum.node.links.v2 import RECURSIVE, REPLY, Action, HttpError, KeysError, Request
@@ -36,7 +36,9 @@ class V2Machine:
         self.accounts = Accounts(store.database, self._state)
         self._gets = {"getsSuccess": 0, "getsFail": 0}
         self._sent: dict[int, int] = {}  # by front: the index up to which it has the events
-        store.v2_bytes = self._state.size_bytes
+        self.cost_bytes = 0
+        """The work of the last write, as the size of a v3 request that takes as long."""
+        self._usage = store.v2 = V2Usage(self._state.size_bytes, self.tree.window.size_bytes)
 
     @property
     def counts(self) -> dict[str, int]:
@@ -46,14 +48,18 @@ class V2Machine:
     def write(self, body: bytes, raft_index: int) -> bytes:
         """Executes a logged request. Raises ApiError under an alarm."""
         request, caller = v2.unpack_request(body)
+        self.tree.take_read_bytes()
         try:
             status, json = self._write(request, caller)
+            reply = REPLY.pack(status, self._state.index, raft_index) + json
         except (KeysError, HttpError, Unverified) as error:
-            return self._failure(error, raft_index)
-        finally:
-            self._store.database.pending[rows.STATE] = self._state.pack()
-            self._store.v2_bytes = self._state.size_bytes
-        return REPLY.pack(status, self._state.index, raft_index) + json
+            status, reply = 0, self._failure(error, raft_index)
+        self._store.database.pending[rows.STATE] = self._state.pack()
+        self._usage.update(self._state.size_bytes, self.tree.window.size_bytes)
+        self.cost_bytes = len(reply) + self.tree.take_read_bytes() if request.action in _COUNTED else SWEEP_COST
+        if status and request.flags & v2.NO_VALUE and request.action not in _REMOVALS:
+            return reply[: REPLY.size] + b'{"action":"%b"}\n' % NAMES[request.action]
+        return reply
 
     def _write(self, request: Request, caller: bytes) -> tuple[int, bytes]:
         action = request.action
@@ -67,8 +73,6 @@ class V2Machine:
                 self._state.counts[_COUNTED[action] + "Fail"] += 1
                 raise
             self._state.counts[_COUNTED[action] + "Success"] += 1
-            if request.flags & v2.NO_VALUE and action not in _REMOVALS:
-                json = b'{"action":"%b"}\n' % NAMES[action]
             return status, json
         self._require_root(caller)
         if action == Action.CHANGE_AUTH:

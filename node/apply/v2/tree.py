@@ -42,6 +42,7 @@ class Tree:
         self._database = database
         self.state = State.unpack(database.get(rows.STATE))
         self.window = Window(database, self.state)
+        self._read_bytes = 0
         self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
 
     def find(self, path: bytes) -> tuple[bytes, Node]:
@@ -69,8 +70,14 @@ class Tree:
             data = self._database.get(row)
             if data is None:
                 return row, None, end
+            self._read_bytes += len(data)
             node = unpack_node(data)
         return row, node, end
+
+    def take_read_bytes(self) -> int:
+        """The size of the nodes read since the last call. A tiny request can read a large one."""
+        size_bytes, self._read_bytes = self._read_bytes, 0
+        return size_bytes
 
     # requests
 

@@ -31,7 +31,7 @@ class Window:
         self._database = database
         self._state = state
         self._entries = deque(sorted(_entry(event) for _, event in database.scan(EVENTS, end_of(EVENTS))))
-        self._size_bytes = sum(entry.size_bytes for entry in self._entries)
+        self.size_bytes = sum(entry.size_bytes for entry in self._entries)
 
     @property
     def oldest(self) -> int:
@@ -42,11 +42,11 @@ class Window:
         """Records the event of the current index."""
         index = self._state.index
         event = EVENT.pack(index, flags, len(path)) + path + json
-        self._size_bytes += len(event)
+        self.size_bytes += len(event)
         entries, oldest = self._entries, self.oldest
-        while entries and (entries[0].number < oldest or self._size_bytes > WINDOW_BYTES):
+        while entries and (entries[0].number < oldest or self.size_bytes > WINDOW_BYTES):
             dropped = entries.popleft()
-            self._size_bytes -= dropped.size_bytes
+            self.size_bytes -= dropped.size_bytes
             self._database.pending[_row(dropped.number)] = None
             self._state.window_floor = max(self._state.window_floor, dropped.number + 1)
         entries.append(_Entry(index, flags, path, len(event)))

@@ -11,7 +11,7 @@ import orjson
 from kvorum.errors import Status
 from kvorum.node.front.auth.passwords import TOO_LONG
 from kvorum.node.front.v2.calls import V2Calls
-from kvorum.node.front.v2.exchanges import Responder, read_body
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.requests import MAX_NAME_BYTES
 from kvorum.node.links.v2 import Action, HttpError
@@ -55,7 +55,9 @@ class AuthRoutes:
             self._send(http, v2.Request(Action.CHANGE_AUTH, path, value=b"{}" if http.method == "PUT" else b""))
         else:
             limit_bytes = self._calls.member.limits.max_request_bytes
-            self.as_root(http, partial(read_body, http.exchange, limit_bytes, partial(self._put, http, path)))
+            self.as_root(
+                http, partial(self._responder.bodies.read, http.exchange, limit_bytes, partial(self._put, http, path))
+            )
 
     def _send(self, http: Request, request: v2.Request) -> None:
         self._calls.send(request, self._calls.credentials(http.exchange), partial(self._responder.forward, http))
@@ -138,4 +140,4 @@ def _text(value: object) -> str:
 def _texts(value: object) -> list[str] | None:
     if not isinstance(value, list | None):
         raise HttpError(400, _INVALID_JSON)
-    return None if value is None else [_text(one) for one in value]
+    return None if value is None else list(dict.fromkeys(map(_text, value)))

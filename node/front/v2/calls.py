@@ -9,6 +9,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.member import Member
@@ -19,6 +20,9 @@ from kvorum.wire.exchange import Exchange
 
 MAX_VERIFIED: Final = 10_000
 """The size of the cache of verified passwords."""
+
+MAX_UNVERIFIED_BYTES: Final = 64 << 20
+"""The values of requests that wait for a password check. Further requests are rejected."""
 
 _FIRST_READ: Final = int(Action.GET)
 
@@ -50,6 +54,7 @@ class V2Calls:
     def __init__(self, member: Member, passwords: PasswordQueue) -> None:
         self.member = member
         self.passwords = passwords
+        self.unverified_bytes = 0
         self._verified: dict[bytes, bytes] = {}
         self._secret = os.urandom(16)
 
@@ -97,15 +102,19 @@ class _Call:
     def reply(self, _token: int, message: bytes) -> None:
         status, index, raft_index = REPLY.unpack_from(message)
         body = message[REPLY.size :]
-        if status == v2.CHECK_PASSWORD:
-            self._calls.passwords.check(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
-        else:
+        if status != v2.CHECK_PASSWORD:
             self._done(status, index, raft_index, body)
+        elif self._calls.unverified_bytes >= MAX_UNVERIFIED_BYTES:
+            self.fail(0, *errors.REQUEST_TOO_MANY_REQUESTS)
+        else:
+            self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
+            self._calls.passwords.check(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
 
     def fail(self, _token: int, _code: int, text: str) -> None:
         self._done(*failure(KeysError(v2.INTERNAL, text)))
 
     def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:
+        self._calls.unverified_bytes -= len(self._request.value) + len(self._request.previous)
         if isinstance(result, Status):
             self.fail(0, *result)
         elif result:

@@ -64,7 +64,8 @@ def decode_path(path: str) -> bytes | None:
 def keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_bytes: int) -> tuple[Request, int]:
     """The request for apply, and the options QUORUM and STREAM. `key` is a clean path. Raises KeysError."""
     path = key.removesuffix(b"/")
-    if len(path) > v2.MAX_PATH_BYTES or path.count(b"/") > v2.MAX_DEPTH:
+    longest = path + b"/%020d" % 0 if method == "POST" else path
+    if len(longest) > v2.MAX_PATH_BYTES or longest.count(b"/") > v2.MAX_DEPTH:
         raise KeysError(INVALID_FIELD, f"a key is limited to {v2.MAX_PATH_BYTES} bytes and {v2.MAX_DEPTH} levels")
     flags = v2.FINAL_SLASH if path != key else 0
     value, previous = form.get(b"value", b""), form.get(b"prevValue", b"")

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.node.front.member import GuardedHandler, Member
 from kvorum.node.front.v2.auth import AuthRoutes
-from kvorum.node.front.v2.exchanges import Responder, read_body
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.requests import OWN, Op
 from kvorum.node.links.v2 import HttpError
@@ -105,7 +105,9 @@ class MemberRoutes:
         elif content_type.partition(";")[0] != "application/json":
             self._responder.error(http, HttpError(415, f"Bad Content-Type {content_type}, accept application/json"))
         else:
-            read_body(http.exchange, self._member.limits.max_request_bytes, partial(self._on_body, http, name))
+            self._responder.bodies.read(
+                http.exchange, self._member.limits.max_request_bytes, partial(self._on_body, http, name)
+            )
 
     def _on_body(self, http: Request, name: bytes, body: bytes | None) -> None:
         try:

@@ -14,8 +14,8 @@ from kvorum.node.front.member import GuardedHandler, Member
 from kvorum.node.front.v2 import forms
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.calls import V2Calls, failure
-from kvorum.node.front.v2.exchanges import Responder, read_body
 from kvorum.node.front.v2.members import MemberRoutes
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.front.v2.stats import WATCHERS, StatsRoutes
 from kvorum.node.front.v2.watches import Watches
 from kvorum.node.links import v2
@@ -89,7 +89,9 @@ class V2Routes:
     def _with_form(self, http: Request, query: bytes, then: Callable[[forms.Form], None]) -> None:
         """`then` may raise KeysError."""
         if http.method in ("PUT", "POST") and _is_form(http.header(b"content-type")):
-            read_body(http.exchange, BODY_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then))
+            self._responder.bodies.read(
+                http.exchange, BODY_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then)
+            )
         else:
             self._on_body(http, query, then, b"")
 

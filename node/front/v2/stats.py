@@ -12,7 +12,7 @@ import orjson
 from kvorum.durations import format_duration
 from kvorum.node.config import Config
 from kvorum.node.front.v2.calls import MEMBER, V2Calls
-from kvorum.node.front.v2.exchanges import Responder
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.frames import Process
 from kvorum.node.links.state import StateQueries, States

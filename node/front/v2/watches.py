@@ -11,8 +11,9 @@ from typing import Final
 from sortedcontainers import SortedDict
 
 from kvorum.errors import Status
+from kvorum.node.front.v2.bodies import PIECE_BYTES
 from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, failure
-from kvorum.node.front.v2.exchanges import PIECE_BYTES, Responder, write_paced
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError
 from kvorum.wire.exchange import Request
@@ -158,11 +159,13 @@ class _Watch:
 
     def _send_unlisted(self, index: int, json: bytes) -> None:
         self._next = index + 1
-        write_paced(self._http.exchange, json, self.resume if self._stream else self._finish)
+        self._table.responder.bodies.write(self._http.exchange, json, self.resume if self._stream else self._finish)
 
     def stop(self, _status: Status) -> None:
         """Clients repeat a watch after an empty body."""
-        if self._is_started:
+        if self._http.exchange.on_writable is not None:  # it may have only part of an event
+            self._http.exchange.abort()
+        elif self._is_started:
             self._finish()
 
     def _finish(self) -> None:

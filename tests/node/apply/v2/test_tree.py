@@ -10,7 +10,7 @@ from kvorum import errors
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.apply.v2 import accounts, rows, window
+from kvorum.node.apply.v2 import accounts, listing, rows, window
 from kvorum.node.apply.v2.listing import Listing
 from kvorum.node.apply.v2.tree import Tree
 from kvorum.node.backup.page import Damaged
@@ -20,7 +20,7 @@ from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.links.v2 import DIR, RECURSIVE, REFRESH, SECOND_NS, Action, KeysError, Request
 from kvorum.pb.rpc_pb2 import AlarmRequest, PutRequest
-from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, normal
+from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal
 from tests.node.apply.test_keyspaces import Member
 from tests.seeds import rounds, seed
 
@@ -125,7 +125,7 @@ def test_random_writes_expiry_and_restarts_agree_with_a_model_and_leave_no_rows(
         member.call(Action.DELETE, name, flags=RECURSIVE)
     member.wait(1)
     assert {row[:2] for row, _ in member.rows()} == {rows.STATE, rows.EVENTS}
-    assert member.machine.store.v2_bytes == 0
+    assert member.machine.store.v2.size_bytes == 0
 
 
 def test_a_store_without_v2_writes_keeps_its_format(member):
@@ -290,3 +290,42 @@ def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
 
     with closing(Database(str(tmp_path / "new"))) as database, pytest.raises(Damaged, match="v2 tree"):
         EtcdImport(File(), database).run(0, [], Cursor(1, 0, 1))
+
+
+def test_each_invalid_byte_is_replaced():
+    rng = random.Random(1)
+    for _ in range(2000):
+        data = b"".join(rng.choices([b"\0", b"\1", b"\2", b"?", b"\xff", b"\xe2", b"\x82", b"\xac", b"\xed\xb2"], k=8))
+        expected = "".join(
+            "\ufffd" if "\udc80" <= one <= "\udcff" else one for one in data.decode(errors="surrogateescape")
+        )
+        assert v2.as_text(data) == expected
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        Request(Action.SET, b"/k", REFRESH | v2.NO_VALUE, deadline_ns=1 << 62),
+        Request(Action.COMPARE_AND_DELETE, b"/k", number=1),
+    ],
+)
+def test_a_small_request_for_a_large_value_ends_the_slice(member, request_):
+    member.call(Action.SET, b"/k", value=b"v" * 100_000)
+    records = [pack_record(Op.V2_WRITE, v2.pack_request(request_, v2.GUEST))] * 20
+    machine = member.machine
+    machine.load(frame(machine.applied_index + 1, normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, records))))
+    assert [machine.step() for _ in records] == [False] * 19 + [True]
+
+
+def test_responses_far_larger_than_their_data_are_limited(member, monkeypatch):
+    monkeypatch.setattr(accounts, "MAX_BYTES", 5000)
+    monkeypatch.setattr(listing, "MAX_BYTES", 5000)
+    role = {"grant": None, "revoke": None, "permissions": {"read": ["r" * 1000], "write": None}}
+    user = {"grant": None, "revoke": None, "password": "hash", "roles": ["r"]}
+    member.call(Action.CHANGE_AUTH, b"roles/r", value=json.dumps(role).encode())
+    for number in range(5):
+        assert member.call(Action.GET_AUTH, b"users")[0] == member.call(Action.GET, flags=RECURSIVE)[0] == 200
+        member.call(Action.CHANGE_AUTH, b"users/%d" % number, value=json.dumps(user).encode())
+        member.call(Action.SET, b"/%b/%d" % (b"d" * 800, number))
+    assert "get each user by name" in member.call(Action.GET_AUTH, b"users")[1]["message"]
+    assert "list it in parts" in member.call(Action.GET, flags=RECURSIVE).message

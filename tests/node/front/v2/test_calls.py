@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.v2 import calls, watches
-from kvorum.node.front.v2.exchanges import Responder
+from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.wire.exchange import Request
 
@@ -73,3 +73,19 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
     table.on_event(v2.EVENT.pack(2, 0, 2) + b"/k{}")
     assert [one.write.call_count for one in (first, second, third)] == [0, 1, 1]
     assert (table.count, front.member.streams, len(table._paths)) == (0, {}, 0)
+
+
+def test_values_that_wait_for_a_password_check_are_limited(monkeypatch):
+    monkeypatch.setattr(calls, "MAX_UNVERIFIED_BYTES", 1000)
+    front, waiting = Front(), []
+    front.calls.passwords.check = lambda _password, _hashed, done: waiting.append(done)
+
+    def send():
+        request = v2.Request(v2.Action.GET, value=bytes(600))
+        front.calls.send(request, calls.Credentials(v2.PASSWORD), lambda status, *_: front.statuses.append(status))
+
+    for _ in range(3):
+        send()
+    waiting.pop()(False)
+    send()
+    assert (front.statuses, len(waiting)) == ([500, 401], 2)

@@ -1,8 +1,10 @@
 """The v2 API of real members: etcd's defects that kvorum lacks, limits, and production conditions."""
 
 import json
+import os
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from math import inf
 
 import pytest
 
@@ -83,6 +85,22 @@ def test_a_large_listing(db):
     assert db.delete("/large", recursive="true").status == 200
 
 
+def test_the_disk_space_of_deleted_values_is_reclaimed():
+    def blob_bytes():
+        with suppress(FileNotFoundError):  # RocksDB has just deleted one
+            return sum(file.stat().st_size for file in server.data_dir.glob("member/db/*.blob"))
+        return inf
+
+    with start_kvorum(FLAGS) as server, V2(server.address) as db:
+        for number in range(100):
+            db.set(f"/d/{number}", os.urandom(500_000).hex(), noValueOnSuccess="true")
+        wait_until(lambda: 100e6 < blob_bytes() < inf, "a flush")
+        for _ in range(1000):
+            db.set("/small")
+        db.delete("/d", recursive="true")
+        wait_until(lambda: blob_bytes() < 70e6, "the reclaimer")
+
+
 def test_limits(db):
     deepest = "/d" * MAX_DEPTH
     assert db.set(deepest).status == db.set("/" + "k" * (MAX_PATH_BYTES - 1)).status == 201
@@ -90,6 +108,7 @@ def test_limits(db):
     assert db.set("/largest", bytes(1_572_864)).status == 201
     for response, code, cause in (
         (db.set(deepest + "/d"), 209, "128 levels"),
+        (db.call("POST", "keys" + "/e" * MAX_DEPTH), 209, "128 levels"),
         (db.get("/" + "k" * MAX_PATH_BYTES), 209, "4096 bytes"),
         (db.set("/k", "v" * 1_572_865), 210, "--max-request-bytes"),
         (db.call("PUT", "keys/k", form=b"a&" * 1000), 210, "1000 fields"),

@@ -1,51 +1,13 @@
-"""Reads the bodies of v2 requests, and writes the responses."""
+"""Writes the responses of the v2 API."""
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from functools import partial
-from typing import Final
 
 import orjson
 
 from kvorum.node.front.member import Member
+from kvorum.node.front.v2.bodies import PIECE_BYTES, Bodies
 from kvorum.node.links.v2 import HttpError
 from kvorum.wire.exchange import JSON, Exchange, Fields, Request
-
-PIECE_BYTES: Final = 256 << 10
-"""A larger body is written as the client reads it, so that many watchers of a large event share one copy."""
-
-
-def read_body(exchange: Exchange, limit_bytes: int, done: Callable[[bytes | None], None]) -> None:
-    """Calls `done` once: with None as soon as the body exceeds the limit, and then it must respond."""
-    body = bytearray()
-
-    def on_chunk(chunk: bytes) -> None:
-        if len(body) <= limit_bytes:
-            body.extend(chunk)
-            if len(body) > limit_bytes:
-                done(None)
-
-    def on_end() -> None:
-        if len(body) <= limit_bytes:
-            done(bytes(body))
-
-    exchange.stream_body(on_chunk, on_end)
-
-
-def write_paced(exchange: Exchange, data: bytes, then: Callable[[], None], at: int = 0) -> None:
-    """Writes `data` to a started response, and calls `then` unless the client disconnects first."""
-    exchange.on_writable = None
-    while True:
-        exchange.write(data[at : at + PIECE_BYTES])
-        at += PIECE_BYTES
-        if at >= len(data):
-            then()
-            return
-        if not exchange.writable:
-            if not exchange.ended:
-                exchange.on_writable = partial(write_paced, exchange, data, then, at)
-            return
 
 
 class Responder:
@@ -53,6 +15,7 @@ class Responder:
 
     def __init__(self, member: Member) -> None:
         self._member = member
+        self.bodies = Bodies()
         self.cluster_id = (b"X-Etcd-Cluster-Id", b"%x" % member.cluster_id)
 
     def key_headers(self, request: Request, status: int, index: int, raft_index: int) -> Fields:
@@ -64,17 +27,19 @@ class Responder:
 
     def keys(self, request: Request, status: int, index: int, raft_index: int, body: bytes) -> None:
         """Responds to a request to /v2/keys. With `request` bound, it is a `Done`."""
-        exchange, headers = request.exchange, self.key_headers(request, status, index, raft_index)
+        self._send(request.exchange, status, self.key_headers(request, status, index, raft_index), body)
+
+    def _send(self, exchange: Exchange, status: int, headers: Fields, body: bytes) -> None:
         if len(body) <= PIECE_BYTES:
             exchange.respond(status, headers, body)
         else:
             exchange.start(status, headers)
-            write_paced(exchange, body, exchange.finish)
+            self.bodies.write(exchange, body, exchange.finish)
 
     def json(self, request: Request, status: int, body: bytes) -> None:
         """Responds to a request to another route."""
         headers = {204: (self.cluster_id,), 401: (JSON,)}.get(status, (JSON, self.cluster_id))
-        request.respond(status, headers, body)
+        self._send(request.exchange, status, (*request.always, *headers), body)
 
     def error(self, request: Request, error: HttpError) -> None:
         """As `json`."""

@@ -1,0 +1,97 @@
+"""Reads and writes the bodies of v2 exchanges, within one memory limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from kvorum.wire.exchange import Exchange
+
+PIECE_BYTES: Final = 256 << 10
+"""A larger body is written as the client reads it, so that many watchers of a large event share one copy."""
+
+MAX_HELD_BYTES: Final = 384 << 20
+"""Unfinished requests and unread responses of one front. If exceeded, the exchanges that have gone longest without
+progress are aborted: rejecting new ones would let stalled clients block all others."""
+
+
+@dataclass(slots=True)
+class _Buffer:
+    size_bytes: int = 0
+    holders: int = 0
+
+
+class Bodies:
+    """The bodies in transit."""
+
+    def __init__(self) -> None:
+        self.held_bytes = 0
+        self._buffers: dict[int, _Buffer] = {}  # by `id`; the exchanges' callbacks keep the data alive
+        self._held: dict[Exchange, tuple[int, Callable[[], None] | None]] = {}  # by last progress
+
+    def read(self, exchange: Exchange, limit_bytes: int, done: Callable[[bytes | None], None]) -> None:
+        """Calls `done` at most once: with None as soon as the body exceeds the limit, and then it must respond."""
+        body = bytearray()
+
+        def on_chunk(chunk: bytes) -> None:
+            if len(body) <= limit_bytes:
+                body.extend(chunk)
+                if len(body) <= limit_bytes:
+                    self._hold(exchange, body)
+                else:
+                    self._release(exchange)
+                    done(None)
+
+        def on_end() -> None:
+            if len(body) <= limit_bytes:
+                self._release(exchange)
+                done(bytes(body))
+
+        exchange.stream_body(on_chunk, on_end)
+
+    def write(self, exchange: Exchange, data: bytes, then: Callable[[], None], at: int = 0) -> None:
+        """Writes `data` to a started response, and calls `then` unless the client disconnects first."""
+        exchange.on_writable = None
+        while True:
+            exchange.write(data[at : at + PIECE_BYTES])
+            at += PIECE_BYTES
+            if at >= len(data):
+                self._release(exchange)
+                then()
+                return
+            if not exchange.writable:
+                if not exchange.ended:
+                    exchange.on_writable = partial(self.write, exchange, data, then, at)
+                    self._hold(exchange, data)
+                return
+
+    def _hold(self, exchange: Exchange, data: bytes | bytearray) -> None:
+        buffer = self._buffers.setdefault(id(data), _Buffer())
+        entry = self._held.pop(exchange, None)
+        if entry is None:
+            entry = id(data), exchange.on_disconnect
+            exchange.on_disconnect = partial(self._on_gone, exchange)
+            buffer.holders += 1
+        self._held[exchange] = entry
+        self.held_bytes += len(data) - buffer.size_bytes
+        buffer.size_bytes = len(data)
+        while self.held_bytes > MAX_HELD_BYTES and (stalled := next(iter(self._held))) is not exchange:
+            self._release(stalled)
+            stalled.abort()
+
+    def _release(self, exchange: Exchange) -> Callable[[], None] | None:
+        """Gives the exchange its own `on_disconnect` back, and returns that."""
+        if exchange not in self._held:
+            return None
+        key, on_disconnect = self._held.pop(exchange)
+        exchange.on_disconnect = None if exchange.ended else on_disconnect
+        self._buffers[key].holders -= 1
+        if not self._buffers[key].holders:
+            self.held_bytes -= self._buffers.pop(key).size_bytes
+        return on_disconnect
+
+    def _on_gone(self, exchange: Exchange) -> None:
+        if (on_disconnect := self._release(exchange)) is not None:
+            on_disconnect()

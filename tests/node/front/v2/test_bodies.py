@@ -1,0 +1,78 @@
+"""The memory limit of request and response bodies, on real HTTP/1.1 connections."""
+
+import gc
+import weakref
+from contextlib import ExitStack
+
+import pytest
+
+from kvorum.node.front.v2 import bodies
+from kvorum.wire.limits import MIB
+from tests.kvorum.wire.serving import Serving
+from tests.kvorum.wire.test_http1 import connect, read_to_the_end, read_until
+
+
+class Site:
+    def __init__(self):
+        self.bodies, self.shared, self.exchanges, self.gone = bodies.Bodies(), bytes(20 * MIB), [], 0
+
+    def handle(self, exchange):
+        self.exchanges.append(exchange)
+        exchange.on_disconnect = self._count
+        if exchange.target == "/read":
+            self.bodies.read(exchange, 100 * MIB, lambda body: exchange.respond(200, [], b"%d" % len(body)))
+        elif exchange.target != "/late":
+            exchange.start(200, [])
+            self.bodies.write(
+                exchange, self.shared if exchange.target == "/shared" else bytes(20 * MIB), exchange.finish
+            )
+
+    def _count(self):
+        self.gone += 1
+
+
+@pytest.fixture
+def world(monkeypatch):
+    monkeypatch.setattr(bodies, "MAX_HELD_BYTES", 50 * MIB)
+    site = Site()
+    with Serving(unary={}, http1=site) as serving, ExitStack() as stack:
+
+        def send(path, length=0, body=b""):
+            connection, count = stack.enter_context(connect(serving)), len(site.exchanges)
+            connection.sendall(b"PUT %b HTTP/1.1\r\nhost: a\r\ncontent-length: %d\r\n\r\n%b" % (path, length, body))
+            serving.wait(lambda: len(site.exchanges) > count)
+            return connection
+
+        yield site, serving, send
+
+
+def test_the_longest_stalled_exchange_is_aborted_and_shared_data_counts_once(world):
+    site, serving, send = world
+    first, shared = send(b"/own"), [send(b"/shared") for _ in range(5)]
+    assert serving.call(lambda: (site.bodies.held_bytes, site.gone)) == (40 * MIB, 0)
+    upload = send(b"/read", 15 * MIB + 1, bytes(15 * MIB))
+    serving.wait(lambda: (site.bodies.held_bytes, site.gone) == (35 * MIB, 1))
+    assert not read_to_the_end(first).endswith(b"0\r\n\r\n")
+    upload.sendall(b"!")
+    read_until(upload, b"%d" % (15 * MIB + 1))
+    for connection in shared:
+        connection.close()
+    serving.wait(lambda: (site.bodies.held_bytes, site.gone) == (0, 6))
+
+
+def test_reading_after_a_disconnect_leaves_no_cycle(world):
+    site, serving, send = world
+    send(b"/late").close()
+    serving.wait(lambda: site.gone)
+
+    def done(_body):
+        pytest.fail("the client has gone")
+
+    gc.disable()
+    try:
+        site.bodies.read(site.exchanges[0], 10, done)
+        left = weakref.ref(done)
+        del done
+        assert left() is None
+    finally:
+        gc.enable()
