@@ -20,6 +20,7 @@ _FIELD: Final = rb"([-_0-9a-zA-Z]+): ([!-~][ -~]*+)(?<! )\r\n"
 _HEAD: Final = re.compile(rb"(GET|PUT|POST|DELETE) (/[!-~]*+) HTTP/1\.1\r\n((?:%b)++)\r\n" % _FIELD)
 _FIELDS: Final = re.compile(_FIELD)
 _FOR_H11: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
+_FORBIDDEN: Final = re.compile(rb"[\r\n\0]")
 _NO_BODY: Final = (204, 304)
 
 
@@ -39,7 +40,8 @@ def parse(data: bytes, max_head_bytes: int) -> SimpleRequest | None:
         return None
     method, target, block = head.group(1, 2, 3)
     headers, body_bytes = _parse_fields(block)
-    return SimpleRequest(method, target, headers, data[head.end() :]) if len(data) - head.end() == body_bytes else None
+    body = data[head.end() :]
+    return tuple.__new__(SimpleRequest, (method, target, headers, body)) if len(body) == body_bytes else None
 
 
 @lru_cache(256)
@@ -69,18 +71,29 @@ class ResponseHead(NamedTuple):
 
 def response_head(status: int, headers: Headers, unix_s: float) -> ResponseHead:
     """The body is chunked unless it has a length. Raises ValueError for a field that would split the response."""
-    fields = b"\r\n".join(map(b": ".join, headers))
-    if not fields.count(b"\n") == fields.count(b"\r") == max(len(headers) - 1, 0) or b"\0" in fields:
-        raise ValueError(f"invalid header fields: {headers!r}")
-    names = b"\n" + fields.lower()
-    has_encoding = b"\ntransfer-encoding:" in names
-    is_chunked = status not in _NO_BODY and (has_encoding or b"\ncontent-length:" not in names)
-    lines = [_first_lines(status, int(unix_s)), fields] if fields else [_first_lines(status, int(unix_s))]
-    if is_chunked and not has_encoding:
-        lines.append(b"Transfer-Encoding: chunked")
-    return ResponseHead(b"\r\n".join(lines) + b"\r\n\r\n", is_chunked, b"\nconnection: close" in names)
+    lines, is_chunked, closes = [_first_lines(status, int(unix_s))], status not in _NO_BODY, False
+    for field in headers:
+        line, role = _line(*field)
+        lines.append(line)
+        if role:
+            is_chunked &= role != b"content-length"
+            closes |= role == b"connection" and b"close" in field[1].lower()
+    if is_chunked:
+        lines.append(b"Transfer-Encoding: chunked\r\n")
+    lines.append(b"\r\n")
+    return tuple.__new__(ResponseHead, (b"".join(lines), is_chunked, closes))
+
+
+@lru_cache(256)
+def _line(name: bytes, value: bytes) -> tuple[bytes, bytes]:
+    """A field's line, and its name if it concerns the framing. Most responses repeat most fields."""
+    if _FORBIDDEN.search(name + value):
+        raise ValueError(f"invalid header field: {name!r}: {value!r}")
+    role = name.lower()
+    line = b"" if role == b"transfer-encoding" else b"%b: %b\r\n" % (name, value)
+    return line, role if role in (b"content-length", b"connection") else b""
 
 
 @lru_cache(16)
 def _first_lines(status: int, unix_s: int) -> bytes:
-    return b"HTTP/1.1 %d %b\r\ndate: %b" % (status, REASONS.get(status, b""), http_date(unix_s))
+    return b"HTTP/1.1 %d %b\r\ndate: %b\r\n" % (status, REASONS.get(status, b""), http_date(unix_s))

@@ -191,7 +191,9 @@ class FrontProcess:
         if config.enable_v2:
             from kvorum.node.front.v2.routes import V2Routes
 
-            self._v2 = V2Routes(config, member, passwords.for_keyspace(), cluster_methods, self.states, time.time_ns)
+            self._v2 = V2Routes(
+                config, member, passwords.for_keyspace(), cluster_methods, self.states, time.time_ns, arrival
+            )
             self.calls.on_v2_event = self._v2.watches.on_event
         self._gateway = gateway = None
         if config.enable_grpc_gateway:

@@ -93,7 +93,8 @@ def unpack_request(body: bytes) -> tuple[Request, bytes]:
     previous_at = path_at + path_bytes
     value_at = previous_at + previous_bytes
     path, previous = body[path_at:previous_at], body[previous_at:value_at]
-    request = Request(action, path, flags, now_ns, deadline_ns, number, previous, body[value_at:])
+    fields = (action, path, flags, now_ns, deadline_ns, number, previous, body[value_at:])
+    request = tuple.__new__(Request, fields)  # skips the constructor written in Python
     return request, body[_REQUEST.size : path_at]
 
 

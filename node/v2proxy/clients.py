@@ -1,6 +1,6 @@
 """The proxy's client connections, which speak only HTTP/1.1.
 
-`kvorum.wire.server.Server` would also accept gRPC, and gives a handler no way to abort a response.
+`kvorum.wire.server.Server` would also accept gRPC, and has no limit on connections.
 """
 
 import asyncio
@@ -13,8 +13,7 @@ from kvorum.wire.limits import ServerLimits
 from kvorum.wire.server import peer_name
 from kvorum.wire.sockets import prepare
 
-Serve = Callable[[Exchange, Callable[[], None]], None]
-"""(exchange, a function that closes its connection)."""
+Serve = Callable[[Exchange], None]
 
 
 class Clients:
@@ -36,7 +35,7 @@ class Clients:
             transport.abort()
             return
         prepare(transport, self._limits.unsent_bytes)
-        handler.connection = Http1Connection(
+        connection = Http1Connection(
             transport,
             handler,
             self._limits,
@@ -45,8 +44,8 @@ class Clients:
             peer_common_name=None,
             on_lost=self._remove,
         )
-        self._open.add(handler.connection)
-        transport.set_protocol(handler.connection)
+        self._open.add(connection)
+        transport.set_protocol(connection)
 
     def tick(self, now_s: float) -> None:
         """Checks timeouts; call it about once a second."""
@@ -80,11 +79,9 @@ class _Accepted(asyncio.Protocol):
     def __init__(self, clients: Clients, serve: Serve) -> None:
         self._clients = clients
         self._serve = serve
-        self.connection: Http1Connection | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._clients.add(cast(asyncio.Transport, transport), self)  # uvloop's transports have the same methods
 
     def handle(self, exchange: Exchange) -> None:
-        assert self.connection is not None
-        self._serve(exchange, self.connection.abort)
+        self._serve(exchange)

@@ -6,7 +6,6 @@ executed, because repeating a write could apply it twice.
 
 import asyncio
 import os
-from collections.abc import Callable
 from functools import partial
 from math import inf
 from typing import Final
@@ -61,13 +60,12 @@ class Forwarder:
         self._buffered_bytes = 0
         self._logged_s = -inf
 
-    def forward(self, request: Request, abort: Callable[[], None]) -> None:
-        """`abort` closes the client's connection, which is the only way to report an incomplete response."""
+    def forward(self, request: Request) -> None:
         self._metrics.received(request.method)
         body = bytearray()
         task = self._loop.create_task(self._serve(request, body))
         self._open[task] = request
-        task.add_done_callback(partial(self._on_done, body, abort))
+        task.add_done_callback(partial(self._on_done, body))
 
         def cancel() -> None:
             task.cancel()
@@ -86,11 +84,10 @@ class Forwarder:
         if self._open:
             await asyncio.wait(self._open)
 
-    def _on_done(self, body: bytearray, abort: Callable[[], None], task: asyncio.Task[None]) -> None:
+    def _on_done(self, body: bytearray, task: asyncio.Task[None]) -> None:
         request = self._open.pop(task)
         self._buffered_bytes -= len(body)
-        if not request.exchange.ended:
-            abort()
+        request.exchange.abort()  # unless the response is complete
         if not task.cancelled() and (error := task.exception()) is not None:
             self._log.error("failed to forward a request", method=request.method, error=repr(error))
 

@@ -1,6 +1,5 @@
 """The proxy's HTTP routes: its own two pages, and forwarding for all other paths."""
 
-from collections.abc import Callable
 from typing import Final
 
 import orjson
@@ -16,7 +15,7 @@ METRICS_TYPE: Final = (b"Content-Type", b"text/plain; version=0.0.4; charset=utf
 
 
 class Routes:
-    """Handlers take the exchange and a function that closes its connection."""
+    """The handlers of the client and metrics listeners."""
 
     def __init__(self, endpoints: Endpoints, forwarder: Forwarder, metrics: Metrics, *, read_only: bool) -> None:
         self._endpoints = endpoints
@@ -24,7 +23,7 @@ class Routes:
         self._metrics = metrics
         self._read_only = read_only
 
-    def serve_client(self, access: Access, exchange: Exchange, abort: Callable[[], None]) -> None:
+    def serve_client(self, access: Access, exchange: Exchange) -> None:
         request = access.admit(exchange)
         if request is None:
             return
@@ -33,12 +32,12 @@ class Routes:
         elif request.path == "/metrics":
             self._serve_metrics(request)
         elif request.path != CONFIG_PATH:
-            self._forwarder.forward(request, abort)
+            self._forwarder.forward(request)
         elif request.only("GET"):
             page = {"endpoints": [str(url) for url in self._endpoints.known]}
             request.respond(200, (JSON,), orjson.dumps(page, option=orjson.OPT_APPEND_NEWLINE))
 
-    def serve_monitor(self, exchange: Exchange, abort: Callable[[], None]) -> None:
+    def serve_monitor(self, exchange: Exchange) -> None:
         """A listener of --listen-metrics-urls: the proxy's metrics, and a member's health."""
         request = Request(exchange)
         if request.path == "/metrics":
@@ -46,7 +45,7 @@ class Routes:
         elif request.raw_path not in ("/health", "/livez", "/readyz"):
             request.not_found()
         elif request.only("GET"):
-            self._forwarder.forward(request, abort)
+            self._forwarder.forward(request)
 
     def _serve_metrics(self, request: Request) -> None:
         if request.only("GET"):

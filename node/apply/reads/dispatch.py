@@ -71,6 +71,7 @@ CLUSTER_READS: Final = frozenset({Op.HASH, Op.DEFRAGMENT, Op.DOWNGRADE_VALIDATE,
 """Operations that a named keyspace does not have."""
 
 TXN_READ: Final = int(Op.TXN_READ)
+V2_READ: Final = int(Op.V2_READ)
 
 UNCOUNTED: Final = frozenset({Op.DESCRIBE, Op.HASH_KV, Op.COMPACTION_HASHES})
 """With ANY_EPOCH these are monitoring and corruption checks, which do not count as a keyspace's reads."""
@@ -270,7 +271,7 @@ class ReadDispatcher(SlicedReads):
                 asks = data[at : at + user_bytes]
             at += length
             try:
-                if flags >= IN_KEYSPACE or rejection is not None:
+                if flags >= IN_KEYSPACE or (rejection is not None and op != V2_READ):
                     ranges += op == RANGE
                     user = data[at - length : at - length + user_bytes]
                     begun = self._route(front, sequence, op, flags, user, body, parked)
@@ -302,6 +303,12 @@ class ReadDispatcher(SlicedReads):
                         later += 1
                         continue
                     reply = read
+                elif op == V2_READ:
+                    found = machine.load_v2().read(body, machine.applied_index, front, self._outbox)
+                    if not isinstance(found, bytes):
+                        self._later(ReadRequest(front, sequence, op, body, came_s, b"", flags, machine), found)
+                        continue
+                    reply = found
                 else:
                     if with_users:
                         if front == Process.RAFT:
@@ -315,7 +322,7 @@ class ReadDispatcher(SlicedReads):
                         )
                         if begun is None:
                             continue
-                        txns += op == TXN_READ
+                        txns += 1
                         reply = begun
             except (ApiError, ReadFailed) as error:
                 failed[op] = failed.get(op, 0) + 1
@@ -373,12 +380,6 @@ class ReadDispatcher(SlicedReads):
             case Op.TXN_READ:
                 self._metrics.read_txns += 1
                 return self._txn(ask)
-            case Op.V2_READ:
-                assert isinstance(front, int)
-                read = self._machine.load_v2().read(body, self._machine.applied_index, front, self._outbox)
-                if isinstance(read, bytes):
-                    return read
-                self._later(ask, read)
             case Op.LEASE_KEEP_ALIVE:
                 self.leases.keep_alive(ask, is_current=is_current)
             case Op.LEASE_TIME_TO_LIVE:

@@ -9,7 +9,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.store import Store, V2Usage
-from kvorum.node.apply.outbox import Outbox
+from kvorum.node.apply.outbox import Outbox, Reader
 from kvorum.node.apply.v2 import render, rows
 from kvorum.node.apply.v2.accounts import READ, WRITE, Accounts, Unverified
 from kvorum.node.apply.v2.listing import Listing
@@ -22,6 +22,7 @@ SMALL_ROWS: Final = 1000
 """A listing of this size is served in one step."""
 
 _COUNTED: Final = {action: "sets" if name == b"set" else name.decode() for action, name in NAMES.items()}
+_GET: Final = int(Action.GET)
 _REMOVALS: Final = (Action.DELETE, Action.COMPARE_AND_DELETE)
 
 
@@ -35,7 +36,7 @@ class V2Machine:
         self._state = self.tree.state
         self.accounts = Accounts(store.database, self._state)
         self._gets = {"getsSuccess": 0, "getsFail": 0}
-        self._sent: dict[int, int] = {}  # by front: the index up to which it has the events
+        self._sent: dict[Reader, int] = {}  # by front: the index up to which it has the events
         self.cost_bytes = 0
         """The work of the last write, as the size of a v3 request that takes as long."""
         self._usage = store.v2 = V2Usage(self._state.size_bytes, self.tree.window.size_bytes)
@@ -86,12 +87,12 @@ class V2Machine:
         return 200, b""
 
     def read(
-        self, body: bytes, raft_index: int, front: int, outbox: Outbox
+        self, body: bytes, raft_index: int, front: Reader, outbox: Outbox
     ) -> bytes | Callable[[], bytes | SlicedRead]:
         """The reply, or for a long listing a function that starts it."""
         request, caller = v2.unpack_request(body)
         try:
-            if request.action == Action.GET:
+            if request.action == _GET:
                 reply = self._get(request, caller, raft_index, is_sliced=False)
                 self._gets["getsSuccess"] += 1
                 if isinstance(reply, bytes):
@@ -157,7 +158,7 @@ class V2Machine:
 
     # watches
 
-    def _watch(self, request: Request, caller: bytes, front: int, outbox: Outbox) -> tuple[int, bytes]:
+    def _watch(self, request: Request, caller: bytes, front: Reader, outbox: Outbox) -> tuple[int, bytes]:
         self._authorize(request, caller, READ)
         start, recursive = request.number or self._state.index + 1, bool(request.flags & RECURSIVE)
         if (event := self.tree.window.first(request.path, start, recursive=recursive)) is not None:
@@ -177,7 +178,7 @@ class V2Machine:
             if index < self._state.index and outbox.open(front):
                 self._send_events(front, outbox)
 
-    def _send_events(self, front: int, outbox: Outbox) -> None:
+    def _send_events(self, front: Reader, outbox: Outbox) -> None:
         window, start = self.tree.window, self._sent[front] + 1
         for event in window.events_from(start) if start >= window.oldest else (b"",):
             outbox.part(front, V2_EVENTS_SEQUENCE, event)

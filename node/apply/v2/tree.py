@@ -32,6 +32,12 @@ NAMES: Final[dict[int, bytes]] = {
     Action.COMPARE_AND_DELETE: b"compareAndDelete",
 }
 
+CACHED_NODES: Final = 10_000
+CACHED_NODE_BYTES: Final = 1024
+"""A lookup in RocksDB takes 3 us, for each name of a path."""
+
+_SET: Final = int(Action.SET)  # an enum member lookup costs as much as a call
+_CREATE_IN_ORDER: Final = int(Action.CREATE_IN_ORDER)
 _NEVER: Final = v2.MAX_DEADLINE_NS
 
 
@@ -42,6 +48,7 @@ class Tree:
         self._database = database
         self.state = State.unpack(database.get(rows.STATE))
         self.window = Window(database, self.state)
+        self._cache: dict[bytes, Node] = {}  # by row
         self._read_bytes = 0
         self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
 
@@ -67,12 +74,26 @@ class Tree:
                 raise KeysError(v2.NOT_A_DIRECTORY, path[:end])
             end += 1 + len(name)
             row = children_of(node.directory) + name
-            data = self._database.get(row)
-            if data is None:
+            found = self._cache.get(row) or self._load(row)
+            if found is None:
                 return row, None, end
-            self._read_bytes += len(data)
-            node = unpack_node(data)
+            node = found
         return row, node, end
+
+    def _load(self, row: bytes) -> Node | None:
+        data = self._database.get(row)
+        if data is None:
+            return None
+        node = unpack_node(data)
+        self._read_bytes += len(data)
+        self._remember(row, node)
+        return node
+
+    def _remember(self, row: bytes, node: Node) -> None:
+        if len(row) + len(node.value) <= CACHED_NODE_BYTES:
+            if len(self._cache) >= CACHED_NODES:
+                self._cache.clear()
+            self._cache[row] = node
 
     def take_read_bytes(self) -> int:
         """The size of the nodes read since the last call. A tiny request can read a large one."""
@@ -86,7 +107,7 @@ class Tree:
         action = request.action
         if not request.path and action not in (Action.CREATE_IN_ORDER, Action.COMPARE_AND_DELETE):
             raise KeysError(v2.ROOT_IS_READ_ONLY, "/")
-        if action <= Action.CREATE_IN_ORDER:
+        if action <= _CREATE_IN_ORDER:
             return self._create(request)
         row, old = self.find(request.path)
         if action in (Action.COMPARE_AND_SWAP, Action.COMPARE_AND_DELETE):
@@ -103,14 +124,14 @@ class Tree:
     def _create(self, request: Request) -> tuple[int, bytes]:
         action, path, flags, now_ns, deadline_ns, _, _, value = request
         index = self.state.index + 1
-        if action == Action.CREATE_IN_ORDER:
+        if action == _CREATE_IN_ORDER:
             path += b"/%020d" % index
         row, old, end = self._locate(path)
-        is_refresh = action == Action.SET and bool(flags & REFRESH)
+        is_refresh = action == _SET and bool(flags & REFRESH)
         if old is None:
             if is_refresh:
                 raise KeysError(v2.NOT_FOUND, path[:end])
-        elif action != Action.SET:
+        elif action != _SET:
             raise KeysError(v2.EXISTS, path)
         elif old.directory:
             raise KeysError(v2.NOT_A_FILE, path)
@@ -159,6 +180,7 @@ class Tree:
 
     def _put_rows(self, row: bytes, node: Node, path: bytes) -> None:
         self._database.pending[row] = rows.pack_node(node)
+        self._remember(row, node)
         self.state.size_bytes += rows.size_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = path
@@ -166,6 +188,7 @@ class Tree:
 
     def _delete_rows(self, row: bytes, node: Node) -> None:
         self._database.pending[row] = None
+        self._cache.pop(row, None)
         self.state.size_bytes -= rows.size_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = None

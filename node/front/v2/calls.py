@@ -17,6 +17,7 @@ from kvorum.node.links import v2
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, Op
 from kvorum.node.links.v2 import REPLY, Action, KeysError, Request, pack_request
 from kvorum.wire.exchange import Exchange
+from kvorum.wire.routes import RequestContext
 
 MAX_VERIFIED: Final = 10_000
 """The size of the cache of verified passwords."""
@@ -25,6 +26,8 @@ MAX_UNVERIFIED_BYTES: Final = 64 << 20
 """The values of requests that wait for a password check. Further requests are rejected."""
 
 _FIRST_READ: Final = int(Action.GET)
+_V2_WRITE: Final = int(Op.V2_WRITE)
+_V2_READ: Final = int(Op.V2_READ)
 
 
 class Credentials(NamedTuple):
@@ -51,7 +54,8 @@ class V2Calls:
     """Basic authentication comes with every request, and bcrypt takes 50 ms. So the front remembers which hash a
     password has matched, and apply checks that this is still the user's."""
 
-    def __init__(self, member: Member, passwords: PasswordQueue) -> None:
+    def __init__(self, member: Member, passwords: PasswordQueue, arrival: RequestContext | None = None) -> None:
+        self._arrival = arrival or RequestContext()
         self.member = member
         self.passwords = passwords
         self.unverified_bytes = 0
@@ -73,11 +77,14 @@ class V2Calls:
     def send(self, request: Request, credentials: Credentials, done: Done, *, quorum: bool = False) -> None:
         """Calls `done` once. A failure of the cluster arrives as error 300."""
         sink, body = _Call(self, request, credentials, done, quorum), pack_request(request, credentials.caller)
+        # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
+        self._arrival.has_more = True
         if request.action < _FIRST_READ:
-            self.member.calls.propose(sink, 0, Op.V2_WRITE, body)
+            self.member.calls.propose(sink, 0, _V2_WRITE, body)
         else:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
-            self.member.calls.read(sink, 0, Op.V2_READ, body, flags)
+            self.member.calls.read(sink, 0, _V2_READ, body, flags)
+        self._arrival.has_more = False
 
     def remember(self, credentials: Credentials, password_hash: bytes) -> Credentials:
         """The credentials after their password has matched this hash."""

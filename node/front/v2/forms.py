@@ -72,7 +72,7 @@ def keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_byt
     if len(value) > max_value_bytes or len(previous) > max_value_bytes:
         raise KeysError(INVALID_FORM, f"a value is limited to {max_value_bytes} bytes (--max-request-bytes)")
     if len(form) == (b"value" in form):  # most requests
-        return Request(_action(method, None, False), path, flags, now_ns, 0, 0, b"", value), 0
+        return tuple.__new__(Request, (_PLAIN_ACTIONS[method], path, flags, now_ns, 0, 0, b"", value)), 0
 
     previous_index, wait_index = (number(form, name, INVALID_INDEX) for name in (b"prevIndex", b"waitIndex"))
     recursive, _, wait, is_dir, quorum, stream = (_switch(form, name) for name in _SWITCHES)
@@ -107,6 +107,9 @@ def _action(method: str, exists: bool | None, is_conditional: bool) -> Action:
     if method == "DELETE":
         return Action.COMPARE_AND_DELETE if is_conditional else Action.DELETE
     return Action.CREATE_IN_ORDER if method == "POST" else Action.GET
+
+
+_PLAIN_ACTIONS: Final = {one: int(_action(one, None, False)) for one in ("GET", "HEAD", "PUT", "POST", "DELETE")}
 
 
 def number(form: Form, name: bytes, code: int) -> int:

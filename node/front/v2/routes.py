@@ -23,6 +23,7 @@ from kvorum.node.links.state import StateQueries
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.links.v2 import Action, KeysError
 from kvorum.wire.exchange import Request
+from kvorum.wire.routes import RequestContext
 
 KEYS: Final = b"/v2/keys"
 AUTH: Final = b"/v2/auth/"
@@ -48,10 +49,11 @@ class V2Routes:
         cluster: Mapping[str, GuardedHandler],
         states: StateQueries,
         now_ns: Callable[[], int],
+        arrival: RequestContext | None = None,
     ) -> None:
         self._now_ns = now_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self._calls = V2Calls(member, passwords)
+        self._calls = V2Calls(member, passwords, arrival)
         self._responder = Responder(member)
         self._auth = AuthRoutes(self._calls, self._responder)
         self.watches = Watches(self._calls, self._responder)
