@@ -29,7 +29,7 @@ def warn_of_v2_keys(snap: Path, wal: EtcdLog | None, log: Logger) -> None:
     writes = 0 if wal is None else sum(map(_is_v2_write, wal.entries(index)))
     if keys or writes:
         log.warn(
-            "v2 keys are not migrated: copy those that you need to the v3 API first",
+            "v2 keys are not migrated: copy them from a running etcd with `kvorumctl migrate`",
             v2_keys_in_snapshot=keys,
             v2_writes_in_wal=writes,
         )

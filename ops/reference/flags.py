@@ -6,6 +6,7 @@ from typing import Final
 from kvorum.cli.commands import Command
 from kvorum.cli.flags import BOOL, DURATION, STRINGS, Flag
 from kvorum.ctl.commands import ROOT as CTL
+from kvorum.ctl.v2.commands import ROOT as CTL_V2
 from kvorum.durations import format_duration
 from kvorum.gateway.command import FLAGS as GATEWAY_FLAGS
 from kvorum.node.flags.gates import GATES
@@ -28,6 +29,8 @@ def blocks() -> Iterator[str]:
         yield "These flags apply to all commands. For examples, see [command-line tools](../tools.md)."
         yield _flags(tool.flags)
         yield from _subcommands(tool, tool.name)
+    yield from ("## kvorumctl v2", "The commands with [`ETCDCTL_API=2`](../v2.md).", _flags(CTL_V2.flags))
+    yield from _subcommands(CTL_V2, "v2")
 
 
 def _member() -> Iterator[str]:
