@@ -20,6 +20,9 @@ from kvorum.runtime.exit import StartFailed
 from kvorum.telemetry.log import Level
 from kvorum.urls import quote
 
+_OFF_IF_FALSE: Final = ("proxy", "enable-v2")
+"""Any spelling of false leaves these off. YAML 1.1 tools rewrite `proxy: off` as `proxy: false`."""
+
 _SWITCHES: Final = {
     **dict.fromkeys(("y", "yes", "true", "on"), "true"),
     **dict.fromkeys(("n", "no", "false", "off"), "false"),
@@ -54,7 +57,7 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
                 _check_harmless(key)
             notes.append(Note(Level.WARN, "unknown key in the configuration file is ignored", fields))
             continue
-        if value is None or value == Scalar("", quoted=True):
+        if value is None or value == Scalar("", quoted=True) or (name in _OFF_IF_FALSE and not _asks(value)):
             continue
         if name in given:
             if decides(key):

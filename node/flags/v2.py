@@ -28,7 +28,7 @@ def check_v2(values: Values) -> None:
     stage = values.text("v2-deprecation")
     if values.switch("enable-v2") and stage != "not-yet":
         raise CheckFailed(f"--enable-v2 and --v2-deprecation={stage} are mutually exclusive")
-    if not values.number("proxy-refresh-interval"):
+    if checks.may_be_proxy(values.given) and not values.number("proxy-refresh-interval"):
         raise CheckFailed("--proxy-refresh-interval must be >0 (set to 0ms)")
 
 

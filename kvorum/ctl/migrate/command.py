@@ -49,7 +49,8 @@ def migrate(call: Invocation) -> None:
             "the source changed during the copy",
             hint="Stop its clients and rerun with --overwrite. Keys that were deleted meanwhile stay in the target.",
         )
-    if report.problems:
+    # No step could make v2 accounts appear in v3, so there they are only reported.
+    if any(problem.reason is not Reason.ACCOUNT or session.given["into"] == "v2" for problem in report.problems):
         raise CommandFailed("the copy would be incomplete" if report.dry_run else "the copy is incomplete")
 
 
@@ -110,6 +111,8 @@ def _run(session: Session) -> Report:
     with closing(open_target(source)) as target:
         with _at("target"):
             present = set(target.prepare(source.index))
+        if isinstance(target, V2Target) and target.cluster_id == source.cluster_id:
+            print("Warning: --source and --endpoints have the same cluster ID", file=sys.stderr)
         if source_accounts is None:
             report.add([Problem(Reason.ACCOUNT, "users and roles", "listing them needs the role root")])
         report.add(Problem(Reason.ACCOUNT, name) for name in source_accounts or () if name not in present)

@@ -36,11 +36,13 @@ class V2Target:
         self._overwrite = overwrite
         self._dry_run = dry_run
         self._clients: dict[int, Client] = {}
+        self.cluster_id = ""
 
     def prepare(self, index: int) -> list[str]:
         """Raises the tree's index to the source's, and returns the target's accounts."""
         client = Client(self._access)
         index_of(client)  # a read fails over, so the writes start at a member that serves
+        self.cluster_id = client.send(Request("GET", "/v2/auth/enable")).cluster_id
         if index and not self._dry_run:
             response = client.send(Request("PUT", "/v2/kvorum/index", {"value": index}))
             if response.status == 404:

@@ -62,6 +62,8 @@ def endpoint(text: str, secure: bool = False) -> Endpoint:
         return Endpoint(text, parsed.address, secure if parsed.secure is None else parsed.secure)
     scheme, mark, rest = text.rpartition("://")
     host, slash, base = rest.partition("/")
+    if "@" in host:
+        raise ValueError("an endpoint cannot contain a user or password: use the flags for them")
     if mark and split_host_port(host) is None:
         host += ":443" if scheme == "https" else ":80"
     parsed = parse_endpoint(scheme + mark + host)

@@ -104,3 +104,9 @@ def test_a_proxy_prefers_the_client_tls_settings():
     tls = config("--proxy=on", "--trusted-ca-file=ca").v2_proxy.tls
     assert (tls.client_cert_file, tls.trusted_ca_file) == ("", "ca")
     assert config("--proxy=on", "--auto-tls").v2_proxy.tls.auto
+
+
+@pytest.mark.parametrize("line", ["proxy: false", "proxy: Off", "enable-v2: 'false'", "proxy-refresh-interval: 0"])
+def test_a_file_that_asks_for_no_v2_feature_still_works(line):
+    given = config("--config-file=f", files={"f": line.encode()})
+    assert (given.enable_v2, given.v2_proxy.mode) == (False, ProxyMode.OFF)

@@ -244,7 +244,8 @@ def test_a_rerun_continues_after_a_failure(pair, monkeypatch):
         ("--source {0} --into v2 --keyspace k", 128, "--keyspace requires --into=v3"),
         ("--source {0} --into v2 --source-cert c", 128, "must both be present"),
         ("--source {0} --into v2 --source-cacert /missing", 128, "/missing: no such file"),
-        (f"--source {NOWHERE} --into v2", 1, "source: dial tcp"),
+        ("--source {2} --into v2", 1, "source: dial tcp"),
+        ("--source http://root:secret@{0} --into v2", 128, "cannot contain a user or password"),
         ("--source {1} --into v2", 1, "target: it is not kvorum"),
     ],
 )
@@ -252,7 +253,7 @@ def test_errors(servers, line, status, error):
     source, target = (server.address for server in servers)
     with V2(target) as v2:
         v2.set("/_index")
-    said = command(f"migrate --endpoints {source} " + line.format(source, target))
+    said = command(f"migrate --endpoints {source} " + line.format(source, target, NOWHERE))
     assert (said.status, said.out) == (status, "")
     assert error in said.error
 
@@ -286,7 +287,14 @@ def test_from_kvorum_with_mtls_and_authentication_on_both_sides(tmp_path, size):
 
         for step in ("user add root:v3", "auth enable"):
             assert run_tool(THEIRS, None, f"{line[line.index('--endpoints') :]} {step}").status == 0
-        assert command(f"{line} --into v3 --user root:v3", login).out.startswith("Copied: 1,")
+        said = command(f"{line} --into v3 --user root:v3", login)
+        assert (said.status, said.out.startswith("Copied: 1,"), '"user app"' in said.out) == (0, True, True)
+
+
+def test_a_copy_into_the_source_gets_a_warning(servers, pair):
+    address = servers[1].address
+    assert "same cluster ID" in command(f"migrate --source {address} --endpoints {address} --into v2").error
+    assert command(f"{pair.line} --into v2").error == ""
 
 
 def test_into_the_v2_tree_of_a_replica():
