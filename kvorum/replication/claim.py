@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NoReturn
 
 from kvorum import errors
-from kvorum.node.links.requests import MAX_NAME_BYTES
+from kvorum.limits import MAX_NAME_BYTES
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Progress, ReplicateRequest
 from kvorum.replication.checks import Pair
 from kvorum.replication.etcd import Source

@@ -13,6 +13,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from kvorum import errors
+from kvorum.limits import MAX_NAME_BYTES as MAX_NAME_BYTES
 
 
 class Op(IntEnum):
@@ -148,9 +149,6 @@ ADDRESS: Final = struct.Struct("<QQ")
 
 USER: Final = struct.Struct("<BQ")
 """A packed user: AuthMethod and auth revision, followed by the name."""
-
-MAX_NAME_BYTES: Final = 4096
-"""User name limit, because every request carries the name."""
 
 USERS_SEQUENCE: Final = 0
 """The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS. For a named keyspace,

@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 import orjson
 
-MAX_PATH_BYTES: Final = 4096
+from kvorum.limits import MAX_PATH_BYTES as MAX_PATH_BYTES
+
 MAX_DEPTH: Final = 128
 MAX_INDEX: Final = 1 << 52
 """The limit of RAISE_INDEX. Many JSON parsers lose precision at twice this."""

@@ -108,7 +108,7 @@ def random_call(rng, ours):
 def test_keys(pair, number):
     rng = random.Random(f"{SEED} {number}")
     statuses = set()
-    for step in range(2000):
+    for step in range(rounds(2400)):
         call = random_call(rng, pair[0])
         ours, theirs = (side.call(**call) for side in pair)
         assert outcome(ours) == outcome(theirs), (step, call)

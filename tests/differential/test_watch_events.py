@@ -73,14 +73,12 @@ def test_WE5_a_stream_that_is_not_read_gets_every_event_once_later(api: Side) ->
     requests = [WatchRequest(create_request=WatchCreateRequest(key=api.key("a")))]
     with api.watch_unread(requests) as replies:
         assert next(replies).created
-        first = api.put("a", value).header.revision
-        for _ in range(count - 1):
-            api.put("a", value)
+        written = [api.put("a", value).header.revision for _ in range(count)]  # another test's lease may expire between
         seen: list[int] = []
         while len(seen) < count:
             seen += [event.kv.mod_revision for event in next(replies).events]
-    assert seen == list(range(first, first + count))
-    api(CompactionRequest(revision=first + count - 1))
+    assert seen == written
+    api(CompactionRequest(revision=written[-1]))
 
 
 def test_WE9_create_and_update_are_told_apart(api: Side) -> None:

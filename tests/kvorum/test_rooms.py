@@ -20,6 +20,7 @@ LAYERS = (
     ("kvorum.node.raft",),
     ("kvorum.node.watch",),
     ("kvorum.node.front",),
+    ("kvorum.node.v2proxy",),
     ("kvorum.node.__main__", "kvorum.proxy", "kvorum.gateway", "kvorum.utl", "kvorum.__main__"),
 )
 """A module belongs to the longest name that it begins with, and may import from its layer and those before it."""

@@ -226,9 +226,9 @@ def v2_watches_miss_the_removal_of_a_parent(patch: Patch) -> None:
         (remembers_rights_that_were_taken, Theme.ANYTHING, 2),
         (takes_tokens_from_before_a_new_password, Theme.ANYTHING, 2),
         (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 3),
-        (v2_reads_ignore_quorum, Theme.ANYTHING, 2),
+        (v2_reads_ignore_quorum, Theme.ANYTHING, 4),
         (v2_keys_expire_early, Theme.ANYTHING, 2),
-        (v2_window_is_empty_after_a_restart, Theme.ANYTHING, 2),
+        (v2_window_is_empty_after_a_restart, Theme.ANYTHING, 4),
         (v2_watches_miss_the_removal_of_a_parent, Theme.ANYTHING, 6),
     ],
 )

@@ -11,7 +11,7 @@ from kvorum.ctl.migrate.source import accounts, index_of
 from kvorum.ctl.v2 import responses
 from kvorum.ctl.v2.client import Access, Client, Fields, Request
 from kvorum.ctl.v2.responses import KeysError, Node, V2Error
-from kvorum.node.links.v2 import MAX_PATH_BYTES
+from kvorum.limits import MAX_PATH_BYTES
 
 _REASONS: Final = {
     responses.NOT_FOUND: Reason.CONFLICT,  # these two: another client wrote between the read and the overwrite

@@ -80,11 +80,14 @@ def test_an_invalid_url_is_refused_and_not_shown(url):
         ("--discovery-endpoints=a:1", "multiple discovery or bootstrap flags are set"),
         ("--discovery-proxy=socks5://a:1", "--discovery-proxy must have the form http://"),
         ("--discovery-cert=c", "--discovery-cert and --discovery-key must be set together"),
-        ("--proxy-refresh-interval=0", "--proxy-refresh-interval must be >0"),
     ],
 )
 def test_invalid_combinations(argument, start):
     assert error(f"--discovery={URL}", argument)[1].startswith(start)
+
+
+def test_a_proxy_needs_a_refresh_interval():
+    assert error("--proxy=on", "--proxy-refresh-interval=0")[1].startswith("--proxy-refresh-interval must be >0")
 
 
 def test_a_proxy_needs_no_name_and_no_advertised_url():

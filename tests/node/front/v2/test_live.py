@@ -85,6 +85,7 @@ def test_a_large_listing(db):
     assert db.delete("/large", recursive="true").status == 200
 
 
+@pytest.mark.full
 def test_the_disk_space_of_deleted_values_is_reclaimed():
     def blob_bytes():
         with suppress(FileNotFoundError):  # RocksDB has just deleted one
