@@ -1,4 +1,4 @@
-"""Limits that both members and tools check."""
+"""Limits that members, proxies and tools share."""
 
 from typing import Final
 
@@ -7,3 +7,6 @@ MAX_NAME_BYTES: Final = 4096
 
 MAX_PATH_BYTES: Final = 4096
 """The limit of a v2 key."""
+
+V2_FORM_FACTOR: Final = 6
+"""A form may be this many times --max-request-bytes: it holds a value and a previous one, and an escape has 3 bytes."""

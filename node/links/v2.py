@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import time
 from enum import IntEnum
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -172,6 +173,13 @@ def as_text(data: bytes) -> str:
         hidden = data.replace(b"\0", b"\0\1").replace(b"?", b"\0\2")
         replaced = hidden.decode(errors="surrogateescape").encode(errors="replace").replace(b"?", "\ufffd".encode())
         return replaced.replace(b"\0\2", b"?").replace(b"\0\1", b"\0").decode()
+
+
+def timestamp(unix_ns: int) -> str:
+    """RFC 3339 in UTC, without final zeros, as Go writes it."""
+    seconds, nanoseconds = divmod(unix_ns, SECOND_NS)
+    fraction = f".{nanoseconds:09}".rstrip("0").rstrip(".")
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + fraction + "Z"
 
 
 class KeysError(Exception):

@@ -13,6 +13,7 @@ from typing import Final
 import h11
 import orjson
 
+from kvorum.limits import V2_FORM_FACTOR
 from kvorum.node.v2proxy import headers
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.metrics import Metrics
@@ -24,9 +25,6 @@ from kvorum.wire.exchange import JSON, Request
 BODY_MAX_BYTES: Final = 10 << 20
 """One request's body, which is buffered so that a slow client holds no connection to a member. It is etcd's limit on a
 form, and grows with --max-request-bytes. If exceeded: 413."""
-
-BODY_FACTOR: Final = 6
-"""A form can hold a value and a previous value, with three characters per byte."""
 
 BODIES_MAX_BYTES: Final = 128 << 20
 """The bodies of all open requests. If exceeded: 503."""
@@ -49,7 +47,7 @@ class Forwarder:
     """Runs one task per request, and cancels it when the client disconnects."""
 
     def __init__(self, endpoints: Endpoints, pool: Pool, metrics: Metrics, max_request_bytes: int, log: Logger) -> None:
-        self._body_max_bytes = max(BODY_MAX_BYTES, BODY_FACTOR * max_request_bytes)
+        self._body_max_bytes = max(BODY_MAX_BYTES, V2_FORM_FACTOR * max_request_bytes)
         self._endpoints = endpoints
         self._pool = pool
         self._metrics = metrics

@@ -378,9 +378,9 @@ class Store:
         with its key and revision; the quota applies to it.
         """
         size_bytes = self.database.size_bytes
-        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes) + (
-            self.v2.size_bytes if self.v2 else 0
-        )
+        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
+        if self.v2 is not None:
+            kept_bytes += self.v2.size_bytes
         return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, kept_bytes)
 
     def close(self) -> None:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 import orjson
 
 from kvorum.node.apply.v2.rows import Node
-from kvorum.node.links.v2 import SECOND_NS, as_text
+from kvorum.node.links.v2 import SECOND_NS, as_text, timestamp
 
 
 def opening(path: bytes, node: Node, now_ns: int) -> bytes:
@@ -39,8 +37,6 @@ def removed(path: bytes, node: Node, index: int) -> bytes:
 
 
 def _expiry(deadline_ns: int, now_ns: int) -> bytes:
-    seconds, nanoseconds = divmod(deadline_ns, SECOND_NS)
-    fraction = (b".%09d" % nanoseconds).rstrip(b"0").rstrip(b".")
-    text = b',"expiration":"%04d-%02d-%02dT%02d:%02d:%02d%bZ"' % (*time.gmtime(seconds)[:6], fraction)
+    text = b',"expiration":"%b"' % timestamp(deadline_ns).encode()
     ttl_s = -((now_ns - deadline_ns) // SECOND_NS)
     return text + b',"ttl":%d' % ttl_s if ttl_s else text

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
+from kvorum.limits import V2_FORM_FACTOR
 from kvorum.net.http_paths import MOVED_PERMANENTLY, redirect
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -33,9 +34,6 @@ STATS: Final = b"/v2/stats/"
 INDEX: Final = b"/v2/kvorum/index"
 
 FORM: Final = "application/x-www-form-urlencoded"
-
-BODY_FACTOR: Final = 6
-"""A form may be this many times --max-request-bytes: it holds a value and a previous one, and an escape has 3 bytes."""
 
 
 class V2Routes:
@@ -92,7 +90,7 @@ class V2Routes:
         """`then` may raise KeysError."""
         if http.method in ("PUT", "POST") and _is_form(http.header(b"content-type")):
             self._responder.bodies.read(
-                http.exchange, BODY_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then)
+                http.exchange, V2_FORM_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then)
             )
         else:
             self._on_body(http, query, then, b"")

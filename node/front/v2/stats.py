@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -16,7 +15,7 @@ from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.frames import Process
 from kvorum.node.links.state import StateQueries, States
-from kvorum.node.links.v2 import SECOND_NS, Action, HttpError
+from kvorum.node.links.v2 import Action, HttpError
 from kvorum.wire.exchange import JSON, Request
 
 WATCHERS: Final = "etcd_debugging_store_watchers"
@@ -64,11 +63,11 @@ class StatsRoutes:
             "name": self._name,
             "id": f"{self._id:x}",
             "state": "StateLeader" if leader == self._id else "StateFollower",
-            "startTime": _timestamp(report["started_ns"]),
+            "startTime": v2.timestamp(report["started_ns"]),
             "leaderInfo": {
                 "leader": f"{leader:x}" if leader else "",
                 "uptime": uptime,
-                "startTime": _timestamp(since_ns),
+                "startTime": v2.timestamp(since_ns),
             },
         }
         _respond(http, page | report["appends"])
@@ -93,10 +92,3 @@ class StatsRoutes:
 
 def _respond(http: Request, page: dict[str, Any]) -> None:
     http.respond(200, (JSON,), orjson.dumps(page))
-
-
-def _timestamp(unix_ns: int) -> str:
-    seconds, nanoseconds = divmod(unix_ns, SECOND_NS)
-    return (
-        time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{nanoseconds:09d}".rstrip("0").rstrip(".") + "Z"
-    )
