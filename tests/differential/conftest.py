@@ -63,6 +63,8 @@ def api(kind: Kind, server: Server, route: str) -> Iterator[Side]:
     """The shared server, under a key prefix of the test's own."""
     is_shared = route == "proxied_server" and not behind_proxy.SECOND_KEYSPACE
     with Side(kind, server, behind_proxy.ELSEWHERE if is_shared else None) as side:
+        if side.shared is None:
+            side.revoke_all()  # rows count revisions, and an earlier row's expiring lease or cancelled lock adds one
         yield side
 
 

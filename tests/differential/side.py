@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from kvorum import errors
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
@@ -12,6 +13,8 @@ from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     LeaseGrantRequest,
+    LeaseLeasesRequest,
+    LeaseRevokeRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -24,7 +27,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.ranges import end_of_prefix
 from loadtest.harness.launcher import Kind, Server
-from tests.calls import Api, WatchStream
+from tests.calls import OK, Api, WatchStream
 from tests.differential.behind_proxy import Elsewhere
 from tests.differential.exceptions import EXCEPTIONS
 
@@ -79,6 +82,11 @@ class Side(Api):
 
     def grant(self, ttl_s: int = 3600, lease: int = 0) -> int:
         return self(LeaseGrantRequest(TTL=ttl_s, ID=lease)).ID  # type: ignore[no-any-return]
+
+    def revoke_all(self) -> None:
+        """Revokes every lease, so that the revision changes only with this test's own writes."""
+        for lease in self(LeaseLeasesRequest()).leases:
+            assert self.status(LeaseRevokeRequest(ID=lease.ID)) in (OK, errors.LEASE_NOT_FOUND)
 
     def lease_id(self, chosen: int) -> int:
         """The id that a row chooses for a lease; beside others one that they do not choose, since ids are the

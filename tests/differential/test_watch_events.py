@@ -73,7 +73,7 @@ def test_WE5_a_stream_that_is_not_read_gets_every_event_once_later(api: Side) ->
     requests = [WatchRequest(create_request=WatchCreateRequest(key=api.key("a")))]
     with api.watch_unread(requests) as replies:
         assert next(replies).created
-        written = [api.put("a", value).header.revision for _ in range(count)]  # another test's lease may expire between
+        written = [api.put("a", value).header.revision for _ in range(count)]
         seen: list[int] = []
         while len(seen) < count:
             seen += [event.kv.mod_revision for event in next(replies).events]

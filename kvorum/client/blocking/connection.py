@@ -9,8 +9,8 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum import __version__
@@ -385,17 +385,28 @@ def _is_unix(endpoint: Endpoint) -> bool:
 def _connected(address: str, timeout_s: float | None) -> socket.socket:
     if address.startswith("unix:"):
         local = socket.socket(unix_family())
-        local.settimeout(timeout_s)
-        local.connect(address.removeprefix("unix:"))
+        with _closed_on_error(local):
+            local.settimeout(timeout_s)
+            local.connect(address.removeprefix("unix:"))
         return local
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     # A str would be IDNA-encoded, which imports a module and rejects names with empty labels.
     name: str | bytes = host.encode() if host.isascii() else host
     made = socket.create_connection((name, int(port)), timeout_s)  # type: ignore[arg-type]  # it takes bytes, too
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    keep_alive(made)
+    with _closed_on_error(made):
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        keep_alive(made)
     return made
+
+
+@contextmanager
+def _closed_on_error(made: socket.socket) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        made.close()
+        raise
 
 
 def _no_wake(_connection: object) -> None:

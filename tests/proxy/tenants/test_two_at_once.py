@@ -42,7 +42,7 @@ def begin(proxy: str, rows: tuple[str, ...], **environment: str) -> subprocess.P
     """The rows of these files, asked through the proxy."""
     files = [f"tests/differential/test_{name}.py" for name in rows]
     return subprocess.Popen(
-        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "proxied", *files],
+        [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", "-k", "proxied", *files],
         cwd=ROOT,
         env={**os.environ, **environment, "KVORUM_PROXY": proxy},
         stdout=subprocess.PIPE,
@@ -59,7 +59,13 @@ def expect_success(*runs: subprocess.Popen[str]) -> None:
             run.kill()
             run.wait()
     for run, text in zip(runs, said, strict=True):
-        assert run.returncode == 0, text[-4000:]
+        assert run.returncode == 0, _abridged(text)
+
+
+def _abridged(report: str) -> str:
+    """The names of the failed rows, then the start of the first failure: a long diff would hide both."""
+    names = [line.partition(" - ")[0] for line in report.splitlines() if line.startswith(("FAILED ", "ERROR "))]
+    return "\n".join([*names, report[:6000]])
 
 
 def test_each_sees_only_its_own(proxies: tuple[str, str]) -> None:

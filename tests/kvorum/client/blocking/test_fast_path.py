@@ -4,6 +4,7 @@ import fcntl
 import resource
 import socket
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -87,3 +88,10 @@ def test_programs_with_many_open_files(address, many_files, monkeypatch):
         assert set(threading.enumerate()) <= threads
     assert len(numbers) == 1
     assert numbers[0] >= 1100
+
+
+def test_a_failed_connect_to_a_unix_socket_closes_its_descriptor(tmp_path):
+    before = len(list(Path("/proc/self/fd").iterdir()))
+    with pytest.raises(FileNotFoundError) as failure:
+        connection._connected(f"unix:{tmp_path}/none", 1.0)
+    assert len(list(Path("/proc/self/fd").iterdir())) <= before, failure  # whose traceback has the socket

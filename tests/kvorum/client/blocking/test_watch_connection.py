@@ -1,6 +1,8 @@
 """Watches that a blocking client reads on connections of their own: what may go wrong in a thread that waits."""
 
+import gc
 import signal
+import sys
 import threading
 
 import pytest
@@ -56,8 +58,21 @@ def test_more_than_have_room(db, monkeypatch):
         assert next(again).revision == revision
 
 
+@pytest.fixture
+def interruptible_finalizers(monkeypatch):
+    """Replaces pytest's unraisable hook, which fails the test if a signal handler raises inside it, with a builtin.
+
+    Two errors are expected: the handler's, inside a finalizer, and that of a socket whose constructor it interrupted.
+    """
+    unraisable = []
+    monkeypatch.setattr(sys, "unraisablehook", unraisable.append)
+    yield
+    gc.collect()
+    assert {error.exc_type for error in unraisable} <= {Interrupted, ResourceWarning}
+
+
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # where it struck before that could begin
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # while garbage was collected
+@pytest.mark.usefixtures("interruptible_finalizers")
 def test_a_signal_that_interrupts_the_wait(db):
     """Its handler raises an exception. No change is lost by it, and none comes twice, wherever it strikes."""
 
