@@ -74,6 +74,8 @@ class Cluster:
         """The metadata that admits a call to a keyspace."""
         self._token: Fields = ()
         self._digest: int | None = None
+        self._all_polled_at = 0.0
+        self._polled_at: dict[str, float] = {}  # the names polled since then
         self._urgent: set[str] = set()
         self._wake = asyncio.Event()
         self._helpers: list[HealthProber | EndpointSync] = [HealthProber(self.upstream)]
@@ -85,6 +87,10 @@ class Cluster:
         self._urgent.add(name)
         self._wake.set()
 
+    def is_outdated(self, name: str, since: float) -> bool:
+        """Whether the cluster responds, but no poll of this keyspace that began after `since` has finished."""
+        return self.error == "" and self._polled_at.get(name, self._all_polled_at) < since
+
     async def run(self) -> None:
         """Polls until cancelled, and then disconnects."""
         due_at, pause_s = 0.0, URGENT_POLL_S
@@ -94,7 +100,13 @@ class Cluster:
                 self._wake.clear()
                 if not names or self._loop.time() >= due_at:
                     names, due_at = set(), self._loop.time() + POLL_S
-                self._report(await self._poll(names))
+                began_at = self._loop.time()
+                error = await self._poll(names)
+                if names:
+                    self._polled_at |= dict.fromkeys(names, began_at)
+                else:
+                    self._all_polled_at, self._polled_at = began_at, {}
+                self._report(error)
                 pause_s = min(2 * pause_s, POLL_S) if self.error else URGENT_POLL_S
                 await asyncio.sleep(pause_s)
                 with contextlib.suppress(TimeoutError):

@@ -36,7 +36,7 @@ FIRST_POLL_S: Final = 1.0
 """How long the first routes wait for all catalogs, any of which may have a later epoch."""
 
 CONFIRM_S: Final = 0.5
-"""A call waits this long before it fails for a missing keyspace, which may just have been created."""
+"""A call for a missing keyspace waits this long, and for new polls: the keyspace may just have been created."""
 
 SWEEP_BACKENDS: Final = 256
 """Workers run without the garbage collector, and a backend has reference cycles. So many are freed together."""
@@ -54,6 +54,7 @@ Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 class _Keyspace:
     """A keyspace that has been called. Its transport and cache survive a move, since calls in flight use them."""
 
+    name: str
     held: HeldCalls
     route: Route | None = None
     """The last one chosen."""
@@ -157,7 +158,7 @@ class KeyspaceService:
             else:
                 since = since or self._loop.time()
                 resume = partial(retry, connection, stream_id, head, message, since)
-                _hold(keyspace, resume, len(message), head, since)
+                self._hold(keyspace, resume, len(message), head, since)
 
         def retry(
             connection: ServerConnection, stream_id: int, head: Head, message: bytes, since: float, error: Status | None
@@ -188,7 +189,7 @@ class KeyspaceService:
             elif keyspace.backend is not None:
                 held.release(keyspace.backend.streams[path])
             else:
-                _hold(keyspace, partial(retry, keyspace, held, head, since), 0, head, since)
+                self._hold(keyspace, partial(retry, keyspace, held, head, since), 0, head, since)
 
         return open_stream
 
@@ -200,9 +201,18 @@ class KeyspaceService:
         keyspace = self._keyspaces.get(name)
         if keyspace is None and name:
             held = HeldCalls(self._held, partial(self._refresh, name), self._loop.time, self._loop.call_later)
-            keyspace = self._keyspaces[name] = _Keyspace(held)
+            keyspace = self._keyspaces[name] = _Keyspace(name, held)
             self._route(name, keyspace)
         return keyspace
+
+    def _hold(self, keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, since: float) -> None:
+        wait_s, error = patience_s(head.timeout_s), keyspace.error
+        if error.code != Code.UNAVAILABLE:
+            if any(cluster.is_outdated(keyspace.name, since) for cluster in self._clusters.values()):
+                error = Status(Code.UNAVAILABLE, error.message)
+            else:
+                wait_s = min(wait_s, CONFIRM_S)
+        keyspace.held.hold(retry, size_bytes, since + wait_s, error)
 
     # Routes.
 
@@ -298,10 +308,3 @@ class KeyspaceService:
         for keyspace in list(self._keyspaces.values()):
             if keyspace.backend is not None and keyspace.route is not None and keyspace.route.cluster == cluster:
                 keyspace.backend.watches.move()
-
-
-def _hold(keyspace: _Keyspace, retry: Retry, size_bytes: int, head: Head, since: float) -> None:
-    wait_s = patience_s(head.timeout_s)
-    if keyspace.error.code != Code.UNAVAILABLE:
-        wait_s = min(wait_s, CONFIRM_S)
-    keyspace.held.hold(retry, size_bytes, since + wait_s, keyspace.error)

@@ -16,6 +16,7 @@ from kvorum.embed.ports import Port
 from kvorum.keyspaces import path_prefix
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, TxnRequest
+from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.keyspace import CHANGE
 from loadtest.harness.fleet import running_fleet, tenant
@@ -24,7 +25,7 @@ from loadtest.harness.replicas import connection_flags, root_client, tool
 from loadtest.harness.secure_cluster import PASSWORD
 
 TENANTS = [
-    *map(tenant, ("moving", "east", "west", "late", "twice", "small", "old", "frozen0", "frozen1")),
+    *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
     tenant("limited", limits={"write_bytes_per_second": 1000, "read_bytes_per_second": 1000, "watches": 1}),
 ]
 
@@ -101,6 +102,23 @@ def test_a_keyspace_is_served_from_its_creation_to_its_deletion(fleet, proxy):
             db.put("k", "v")
             assert db.get("k", serializable=True).mod_revision == 2
             fleet.run(cluster, "delete", "late", "--yes")
+
+
+def test_a_slow_poll_does_not_hide_a_new_keyspace(fleet, proxy):
+    (member,) = fleet.clusters[0].members
+    with fleet.client(proxy, "slow") as db, ThreadPoolExecutor() as pool, ExitStack() as stack:
+        wait_until(lambda: fails(lambda: db.get("k"), '"slow" does not exist'), "the error")
+        for server in (proxy, member):
+            stack.callback(server.resume)
+        proxy.suspend()
+        fleet.run(0, "create", "slow")
+        member.suspend()
+        proxy.resume()
+        put = pool.submit(db.put, "k", "v")
+        with pytest.raises(TimeoutError):
+            put.result(2 * CONFIRM_S)
+        member.resume()
+        assert put.result(30).revision == 2
 
 
 def test_unrelated_keyspaces_with_one_name_are_refused(fleet, proxy):
