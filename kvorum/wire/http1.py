@@ -18,8 +18,8 @@ from kvorum.wire.http1_exchange import Http1Exchange as Http1Exchange
 from kvorum.wire.http1_simple import REASONS, Headers
 from kvorum.wire.limits import ServerLimits
 
-_WRITE_HIGH = 256 * 1024
-_WRITE_LOW = 64 * 1024
+_WRITE_HIGH = 32 * 1024  # small, because each of many stalled watches keeps this much; the kernel buffers more
+_WRITE_LOW = 8 * 1024
 _GATHERED_BYTES = 64 * 1024  # the most output coalesced into one write
 _PIPELINED_BYTES = 64 * 1024  # buffered during an exchange; beyond this, reading pauses
 _CLOSE_LINGER_S = 2.0  # for the client to read the response to a partly read request
@@ -58,6 +58,7 @@ class Http1Connection(asyncio.Protocol):
         self._pumping = False
         self._paused = {"body": False, "pipeline": False}
         self._discarded_bytes = 0
+        self._unread_bytes = 0  # of a body with a Content-Length
         self._draining = False
         self._close_by: float | None = None
         self._loop = asyncio.get_running_loop()
@@ -175,7 +176,9 @@ class Http1Connection(asyncio.Protocol):
             self._write(head)
             return
         out = [(b"date", http_date(time.time())), *headers]
-        if self._draining or self._h11.they_are_waiting_for_100_continue:
+        # Too much is left to discard, so the client must not send another request on this connection.
+        abandons_body = is_whole and self._unread_bytes > self._limits.http1_body_bytes
+        if self._draining or abandons_body or self._h11.they_are_waiting_for_100_continue:
             out.append((b"connection", b"close"))
         self._write(self._h11.send(h11.Response(status_code=status, headers=out, reason=REASONS.get(status, b""))))
 
@@ -308,8 +311,10 @@ class Http1Connection(asyncio.Protocol):
             self._first = False
             self._waiting_since = self._time()
             self._exchange = Http1Exchange(self, event.method, event.target, event.headers)
+            self._unread_bytes = int(self._exchange.header(b"content-length") or 0)  # h11 has validated it
             self._handler.handle(self._exchange)
         elif isinstance(event, h11.Data):
+            self._unread_bytes -= len(event.data)
             if exchange is None:
                 # The response is sent; discard the rest of the body so that the connection can be reused.
                 self._discarded_bytes += len(event.data)

@@ -61,7 +61,7 @@ class Http1Exchange:
 
     @property
     def writable(self) -> bool:
-        """False while more than 256 KiB wait for the socket."""
+        """False while the output that waits for the socket exceeds the high-water mark."""
         return self._connection is not None and not self._connection.congested
 
     def header(self, name: bytes) -> bytes | None:

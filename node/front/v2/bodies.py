@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.wire.exchange import Exchange
 
-PIECE_BYTES: Final = 256 << 10
+PIECE_BYTES: Final = 32 << 10
 """A larger body is written as the client reads it, so that many watchers of a large event share one copy."""
 
 MAX_HELD_BYTES: Final = 384 << 20

@@ -279,7 +279,8 @@ def test_a_body_nobody_reads_is_skipped_up_to_the_limit(serving: Serving) -> Non
         assert read_until(connection, b"hello").endswith(b"hello")
     with connect(serving) as connection:
         connection.sendall(head % 20_000 + b"x" * 20_000)
-        assert read_all(connection).endswith(b"no thanks")
+        response = read_all(connection)
+        assert response.endswith(b"no thanks") and b"\r\nconnection: close\r\n" in response.lower()
 
 
 def test_a_slow_reader_stops_the_writer(serving: Serving, site: Site) -> None:

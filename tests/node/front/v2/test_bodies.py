@@ -76,3 +76,11 @@ def test_reading_after_a_disconnect_leaves_no_cycle(world):
         assert left() is None
     finally:
         gc.enable()
+
+
+def test_a_stalled_reader_of_shared_data_keeps_little_in_its_connection(world):
+    site, serving, send = world
+    send(b"/shared")
+    (exchange,) = site.exchanges
+    serving.wait(lambda: not exchange.writable)
+    assert serving.call(lambda: exchange._connection._transport.get_write_buffer_size()) <= 129 << 10
