@@ -10,3 +10,6 @@ MAX_PATH_BYTES: Final = 4096
 
 V2_FORM_FACTOR: Final = 6
 """A form may be this many times --max-request-bytes: it holds a value and a previous one, and an escape has 3 bytes."""
+
+V2_LISTING_ADVICE: Final = "list it in parts"
+"""Ends the error of a v2 listing that is too large. `kvorumctl migrate` recognizes it."""

@@ -21,6 +21,9 @@ SUBJECT = Kind(os.environ.get("KVORUM_SUBJECT", "kvorum"))
 ALWAYS = {"bcrypt-cost": "4"}
 """A login takes a tenth of a second otherwise, and tests log in all the time."""
 
+STABLE_LEADER = {"election-timeout": "5000"}
+"""For tests that address the leader: a busy machine can stall it for longer than the default of one second."""
+
 _not_ready: list[str] = []
 
 
@@ -94,14 +97,14 @@ def start_behind(server: Server) -> Iterator[Server]:
         yield proxy
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def kvorum_server() -> Iterator[Server]:
-    """One kvorum for all tests of a folder."""
+    """One kvorum for all tests of a folder. It stops after them, because idle servers add up."""
     with start_kvorum() as server:
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def reference_server() -> Iterator[Server]:
     """One reference for all tests of a folder."""
     with start_reference() as server:

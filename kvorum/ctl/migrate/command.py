@@ -13,9 +13,10 @@ from typing import Final
 from kvorum import EtcdError
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, reason
 from kvorum.cli.progress_bar import ProgressBar
-from kvorum.ctl.migrate.plan import Item, Outcome, Problem, Reason, plan
+from kvorum.ctl.migrate.accounts import differences, read_accounts
+from kvorum.ctl.migrate.plan import Item, Outcome, Reason, plan
 from kvorum.ctl.migrate.report import Report
-from kvorum.ctl.migrate.source import Source, accounts
+from kvorum.ctl.migrate.source import Source
 from kvorum.ctl.migrate.v2_target import V2Target
 from kvorum.ctl.migrate.v3_target import V3Target
 from kvorum.ctl.session import Session, failed, raw
@@ -61,6 +62,7 @@ def _check(session: Session) -> None:
         (given.arguments, "migrate takes no arguments"),
         (not any(one.strip() for one in given["source"]), "--source is required"),
         (given["into"] not in ("v2", "v3"), "--into must be v2 or v3"),
+        (session.timeout_s is not None and session.timeout_s <= 0, "--command-timeout must be positive"),
         (given["into"] == "v2" and unused, f"--{''.join(unused[:1])} requires --into=v3"),
     ):
         if is_wrong:
@@ -104,18 +106,15 @@ def _run(session: Session) -> Report:
     open_target = _target(session)  # its prompt and usage errors precede the listing
     with _at("source"):
         source = Source(client, given["hidden"])
-        source_accounts = accounts(client)
+        source_accounts = read_accounts(client)
         items, problems = plan(source.nodes, directories=given["into"] == "v2", allow_replaced=given["allow-replaced"])
     report = Report(source.index, dry_run=given["dry-run"])
     report.add([*source.problems, *problems])
     with closing(open_target(source)) as target:
         with _at("target"):
-            present = set(target.prepare(source.index))
+            report.add(differences(source_accounts, target.prepare(source.index)))
         if isinstance(target, V2Target) and target.cluster_id == source.cluster_id:
             print("Warning: --source and --endpoints have the same cluster ID", file=sys.stderr)
-        if source_accounts is None:
-            report.add([Problem(Reason.ACCOUNT, "users and roles", "listing them needs the role root")])
-        report.add(Problem(Reason.ACCOUNT, name) for name in source_accounts or () if name not in present)
         try:
             with _at("target"), ProgressBar("checking" if report.dry_run else "copying", len(items)) as bar:
                 for stage in target.stages(items):

@@ -35,7 +35,7 @@ class Reason(Enum):
     CONFLICT = "nodes that exist in the target with another value, type or TTL (see --overwrite)"
     BLOCKED = "nodes with a directory in their place, or a key in place of a parent, in the target"
     LIMIT = "nodes beyond the target's limits"
-    ACCOUNT = "v2 users and roles, which must be created again since password hashes cannot be read"
+    ACCOUNT = "v2 users, roles and authentication, which you must set up: password hashes cannot be read"
 
 
 class Problem(NamedTuple):

@@ -7,31 +7,32 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.ctl.migrate.plan import Problem, Reason, ancestors, source_time
-from kvorum.ctl.v2.client import Client, Request, clean, keys_request
-from kvorum.ctl.v2.responses import NOT_A_DIRECTORY, NOT_FOUND, KeysError, Node, field, items
+from kvorum.ctl.v2.client import Client, Unavailable, clean, keys_request
+from kvorum.ctl.v2.responses import NOT_A_DIRECTORY, NOT_FOUND, KeysError, Node, Response
+from kvorum.limits import V2_LISTING_ADVICE
 
 _ABSENT: Final = "/_kvorumctl-migrate"
 """Read for the index in the response, since the root may have a long listing."""
 
 
 class Source:
-    """The nodes of a cluster. Those that can be listed are from one index; hidden ones are read just afterwards."""
+    """The nodes of a cluster. The first listing is at `index`; further parts and hidden nodes are read afterwards."""
 
     def __init__(self, client: Client, hidden: Sequence[str]) -> None:
         """Raises V2Error."""
         self._client = client
         began = time.monotonic()
-        response = client.send(keys_request("GET", "/", {"recursive": "true", "quorum": "true"}))
+        response, root = _read_tree(client, "/")
         self._listed_at, local = time.monotonic(), time.time()
         self.index, self.cluster_id = response.etcd_index, response.cluster_id
-        self.nodes = list(response.event().node.below())
+        self.nodes = list(root.below())
         self._time = source_time(self.nodes, local, self._listed_at - began)
         self.problems: list[Problem] = []
         known = {node.key for node in self.nodes}
         for path in sorted({clean(path).rstrip("/") for path in hidden} - {""}):
             try:
-                parents = [self._get(parent, "false") for parent in ancestors(path) if parent not in known]
-                top = self._get(path, "true")
+                parents = [self._get(parent, recursive=False) for parent in ancestors(path) if parent not in known]
+                top = self._get(path, recursive=True)
             except KeysError as error:
                 if error.code not in (NOT_FOUND, NOT_A_DIRECTORY):
                     raise
@@ -40,9 +41,9 @@ class Source:
             self.nodes += (found := [*parents, top, *top.below()])
             known.update(node.key for node in found)
 
-    def _get(self, path: str, recursive: str) -> Node:
+    def _get(self, path: str, *, recursive: bool) -> Node:
         began = time.monotonic()
-        node = self._client.keys("GET", path, {"recursive": recursive, "quorum": "true"}).node
+        _, node = _read_tree(self._client, path) if recursive else _read(self._client, path, recursive=False)
         ended = time.monotonic()
         # The first listing may have had no TTL to compare the clocks by.
         self._time, self._listed_at = source_time([node, *node.below()], self.now(), ended - began), ended
@@ -57,6 +58,30 @@ class Source:
         return index_of(self._client)
 
 
+def _read(client: Client, path: str, *, recursive: bool) -> tuple[Response, Node]:
+    response = client.send(keys_request("GET", path, {"recursive": str(recursive).lower(), "quorum": "true"}))
+    return response._replace(body=b""), response.event().node
+
+
+def _read_tree(client: Client, path: str) -> tuple[Response, Node]:
+    """A node with its descendants, and the first response. kvorum limits a listing, so a large one is split."""
+    try:
+        return _read(client, path, recursive=True)
+    except Unavailable as error:
+        if not any(V2_LISTING_ADVICE in reason for reason in error.reasons):
+            raise
+    response, top = _read(client, path, recursive=False)
+    children = []
+    for child in top.nodes:
+        try:
+            children.append(_read_tree(client, child.key)[1] if child.is_dir else child)
+        except KeysError as error:
+            # A removal has raised the index, which the command reports. A name with invalid UTF-8 cannot be requested.
+            if error.code != NOT_FOUND or "\ufffd" in child.key:
+                raise
+    return response, top._replace(nodes=tuple(children))
+
+
 def index_of(client: Client) -> int:
     """The index of a v2 tree. Raises V2Error."""
     try:
@@ -65,14 +90,3 @@ def index_of(client: Client) -> int:
         if error.code != NOT_FOUND:
             raise
         return error.index
-
-
-def accounts(client: Client) -> list[str] | None:
-    """`user NAME` and `role NAME` for each v2 account; None without the permission to list them. Raises V2Error."""
-    found: list[str] = []
-    for kind in ("user", "role"):
-        response = client.send(Request("GET", f"/v2/auth/{kind}s"))
-        if response.status == 401:
-            return None
-        found += [f"{kind} {field(one, kind, '')}" for one in items(response.checked(), f"{kind}s")]
-    return [name for name in found if name != "role root"]  # built in

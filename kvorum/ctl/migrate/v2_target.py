@@ -6,8 +6,9 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvorum.ctl.migrate.accounts import Accounts, read_accounts
 from kvorum.ctl.migrate.plan import Done, Item, Outcome, Problem, Reason, is_same_node, levels, ttl_s
-from kvorum.ctl.migrate.source import accounts, index_of
+from kvorum.ctl.migrate.source import index_of
 from kvorum.ctl.v2 import responses
 from kvorum.ctl.v2.client import Access, Client, Fields, Request
 from kvorum.ctl.v2.responses import KeysError, Node, V2Error
@@ -38,7 +39,7 @@ class V2Target:
         self._clients: dict[int, Client] = {}
         self.cluster_id = ""
 
-    def prepare(self, index: int) -> list[str]:
+    def prepare(self, index: int) -> Accounts:
         """Raises the tree's index to the source's, and returns the target's accounts."""
         client = Client(self._access)
         index_of(client)  # a read fails over, so the writes start at a member that serves
@@ -50,7 +51,7 @@ class V2Target:
             if response.status != 200:
                 raise KeysError(response.json())
         self._access = self._access._replace(endpoints=tuple(client.endpoints))
-        return accounts(client) or []
+        return read_accounts(client) or {}
 
     def stages(self, items: Sequence[Item]) -> list[list[list[Item]]]:
         """The batches of one stage may be copied concurrently."""

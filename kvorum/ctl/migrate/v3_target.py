@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 from kvorum import Client, EtcdError, errors
 from kvorum.client import api
+from kvorum.ctl.migrate.accounts import Accounts
 from kvorum.ctl.migrate.plan import Done, Item, Outcome, Problem, Reason, batches, lease_id, ttl_s
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -27,10 +28,10 @@ class V3Target:
         self._dry_run = dry_run
         self._granted: set[int] = set()
 
-    def prepare(self, index: int) -> list[str]:
+    def prepare(self, index: int) -> Accounts:
         """Checks that the cluster serves. v3 has neither a v2 index nor v2 accounts."""
         self._client.call(api.TXN, rpc.TxnRequest())
-        return []
+        return {}
 
     def stages(self, items: Sequence[Item]) -> list[list[list[Item]]]:
         """The batches of one stage may be copied concurrently."""

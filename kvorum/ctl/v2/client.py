@@ -122,7 +122,8 @@ class Access(NamedTuple):
     user: User | None = None
     connect_s: float | None = None
     headers_s: float | None = None
-    """Applies to one endpoint, and `total_s` to a request over all endpoints. Neither applies to a watch."""
+    """Applies to one endpoint, and `total_s` to a request over all endpoints. A watch has no total timeout, and
+    one for its headers only if there is another endpoint: etcd's proxy holds them back until the event."""
     total_s: float | None = None
     server_name: str = ""
     response_bytes: int = RESPONSE_BYTES
@@ -213,8 +214,9 @@ class Client:
             raise _Failed(f"{network}{at.address}: {step}{text}", was_sent=False) from None
         is_waiting = is_reusable = False
         try:
-            sock.settimeout(None if on_waiting else _left_s(deadline, access.headers_s))
-            connection.request(request.method, at.base + request.target, body, headers)
+            waits_for_ever = on_waiting and len(self.endpoints) == 1
+            sock.settimeout(None if waits_for_ever else _left_s(deadline, access.headers_s))
+            is_open = _send(connection, request.method, at.base + request.target, body, headers)
             with connection.getresponse() as http_response:
                 status, index = http_response.status, int(http_response.getheader("X-Etcd-Index", "0"))
                 cluster_id = http_response.getheader("X-Etcd-Cluster-Id", "")
@@ -222,7 +224,7 @@ class Client:
                     is_waiting = True
                     on_waiting(index)
                 content = self._read(http_response, sock, deadline, None if on_waiting else access.headers_s)
-                is_reusable = self._reuse and not http_response.will_close
+                is_reusable = self._reuse and is_open and not http_response.will_close
             return Response(status, content, index, cluster_id)
         except (OSError, ValueError, http.client.HTTPException) as error:
             if is_waiting:
@@ -273,6 +275,17 @@ class Client:
             raise
         connection.sock = sock
         return connection, sock
+
+
+def _send(
+    connection: http.client.HTTPConnection, method: str, target: str, body: bytes | None, headers: dict[str, str]
+) -> bool:
+    """False if the member closed the connection first. It may have rejected a large body, so the response decides."""
+    try:
+        connection.request(method, target, body, headers)
+    except (ConnectionError, ssl.SSLEOFError):
+        return False
+    return True
 
 
 def _has_passed(deadline: float | None) -> bool:

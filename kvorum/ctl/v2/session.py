@@ -22,12 +22,15 @@ EXIT_SERVER_ERROR: Final = 4
 PREFIX: Final = "Error:  "
 """The v2 etcdctl prints this before errors of keys and connections, but not before the others."""
 
+_ENDPOINT_FLAGS: Final = ("endpoints", "endpoint", "peers")
+
 
 def setting(given: ParsedFlags, environment: Mapping[str, str], *names: str) -> str:
     """The first of these flags that is set, or else the first of their variables; empty if there is none."""
-    flags = [given[name] for name in names if name in given.changed]
+    if flags := [given[name] for name in names if name in given.changed]:
+        return next(filter(None, flags), "")
     variables = [prefix + name.upper().replace("-", "_") for prefix in PREFIXES for name in names]
-    return next((value for value in (*flags, *map(environment.get, variables)) if value), "")
+    return next(filter(None, map(environment.get, variables)), "")
 
 
 class Member(NamedTuple):
@@ -85,13 +88,14 @@ class Session:
 
     def _urls(self) -> tuple[tuple[str, ...], str]:
         """Also the name that certificates must have, if any: SRV records can be forged."""
-        if domain := self._setting("discovery-srv"):
+        has_flag = any(name in self.given.changed for name in _ENDPOINT_FLAGS)
+        if domain := setting(self.given, {} if has_flag else os.environ, "discovery-srv"):
             from kvorum.ctl.session import discovered
 
             insecure = str(self._setting("insecure-discovery")).lower() not in ("", "0", "f", "false")
             if found := discovered(domain, self._setting("discovery-srv-name"), insecure):
                 return found, "" if insecure else domain
-        urls = self._setting("endpoints", "endpoint", "peers") or ("" if domain else DEFAULT_ENDPOINTS)
+        urls = self._setting(*_ENDPOINT_FLAGS) or ("" if domain else DEFAULT_ENDPOINTS)
         return tuple(url.strip() for url in urls.split(",") if url.strip()), ""
 
     @cached_property

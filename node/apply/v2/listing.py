@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from kvorum.errors import ApiError, Code, Status
+from kvorum.limits import V2_LISTING_ADVICE
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
@@ -53,7 +54,8 @@ class Listing(SlicedRead):
             if self._size_bytes >= until_bytes:
                 break
         if self._size_bytes > MAX_BYTES:
-            raise ApiError(Status(Code.RESOURCE_EXHAUSTED, f"the listing exceeds {MAX_BYTES} bytes: list it in parts"))
+            text = f"the listing exceeds {MAX_BYTES} bytes: {V2_LISTING_ADVICE}"
+            raise ApiError(Status(Code.RESOURCE_EXHAUSTED, text))
         self._pieces.append(b"".join(parts))
         return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < until_bytes else None
 

@@ -4,6 +4,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import datetime
+from unittest import mock
 
 import pytest
 
@@ -16,14 +17,16 @@ from kvorum.ctl.migrate.source import Source
 from kvorum.ctl.migrate.v2_target import V2Target
 from kvorum.ctl.migrate.v3_target import V3Target
 from kvorum.ctl.v2.client import Access, endpoint
+from kvorum.ctl.v2.client import Client as V2Client
 from kvorum.ctl.v2.responses import V2Error
+from kvorum.limits import V2_LISTING_ADVICE
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind
 from loadtest.harness.replicas import running_replica
 from tests.clients.etcdctl import environment
 from tests.kvorum.ctl.side_by_side import NOWHERE, THEIRS
 from tests.kvorum.ctl.side_by_side import run as run_tool
-from tests.kvorum.ctl.v2.tools import in_process, secure_cluster
+from tests.kvorum.ctl.v2.tools import in_process, reply, scripted, secure_cluster
 from tests.servers import start_kvorum, start_reference, start_reference_cluster
 from tests.v2 import FLAGS, V2
 
@@ -31,7 +34,7 @@ LIMIT = 20_000
 
 
 def command(line, variables=None):
-    return in_process(run, ROOT, line, environment() | (variables or {}))
+    return in_process(run, ROOT, line, environment() | {"ETCDCTL_DIAL_TIMEOUT": "30s"} | (variables or {}))
 
 
 class Pair:
@@ -244,6 +247,7 @@ def test_a_rerun_continues_after_a_failure(pair, monkeypatch):
         ("--source {0} --into v2 --keyspace k", 128, "--keyspace requires --into=v3"),
         ("--source {0} --into v2 --source-cert c", 128, "must both be present"),
         ("--source {0} --into v2 --source-cacert /missing", 128, "/missing: no such file"),
+        ("--source {0} --into v2 --command-timeout 0", 128, "--command-timeout must be positive"),
         ("--source {2} --into v2", 1, "source: dial tcp"),
         ("--source http://root:secret@{0} --into v2", 128, "cannot contain a user or password"),
         ("--source {1} --into v2", 1, "target: it is not kvorum"),
@@ -289,6 +293,57 @@ def test_from_kvorum_with_mtls_and_authentication_on_both_sides(tmp_path, size):
             assert run_tool(THEIRS, None, f"{line[line.index('--endpoints') :]} {step}").status == 0
         said = command(f"{line} --into v3 --user root:v3", login)
         assert (said.status, said.out.startswith("Copied: 1,"), '"user app"' in said.out) == (0, True, True)
+
+
+def test_keys_that_the_target_would_leave_open_are_reported():
+    with start_reference(FLAGS) as source, start_kvorum(FLAGS) as target, closing(Pair(source, target)) as pair:
+        revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
+        for v2 in (pair.source, pair.target):
+            v2.auth = ("root", "p")
+            assert v2.call("PUT", "auth/users/root", json={"user": "root", "password": "p"}).status == 201
+        assert pair.source.call("PUT", "auth/enable").status == 200
+        assert pair.source.call("PUT", "auth/roles/guest", json=revoke).status == 200
+        flags = "--into v2 --source-user root:p --user root:p"
+        assert pair.migrate(flags) == (1, 0, 0, {"authentication": "account", "role guest": "account"})
+        assert pair.target.call("PUT", "auth/enable").status == 200
+        assert pair.migrate(flags) == (1, 0, 0, {"role guest": "account"})
+        assert pair.report["not_copied"][0]["detail"] == 'only in the target: "read /*", "write /*"'
+        assert pair.target.call("PUT", "auth/roles/guest", json=revoke).status == 200
+        assert pair.migrate(flags) == (0, 0, 0, {})
+
+
+def test_a_listing_above_the_limit_is_read_in_parts():
+    def listing(index, *nodes):
+        return reply(200, json.dumps({"node": {"dir": True, "key": "/a", "nodes": nodes}}).encode(), index)
+
+    too_large = reply(500, json.dumps({"errorCode": 300, "cause": V2_LISTING_ADVICE}).encode())
+    gone = reply(404, b'{"errorCode":100}')
+    root = listing(7, {"key": "/a", "dir": True}, {"key": "/gone", "dir": True}, {"key": "/k"})
+    with scripted(too_large, root, listing(8, {"key": "/a/k"}), gone) as (url, seen):
+        source = Source(V2Client(Access((endpoint(url),), None)), [])
+    assert (source.index, [node.key for node in source.nodes]) == (7, ["/a", "/a/k", "/k"])
+    assert [request.partition("keys")[2].replace("quorum=true&", "") for request in seen] == [
+        *("/?recursive=true", "/?recursive=false", "/a?recursive=true", "/gone?recursive=true")
+    ]
+
+
+@pytest.mark.full
+def test_a_kvorum_tree_above_the_listing_limit():
+    with start_kvorum(FLAGS) as server, closing(Pair(server, server)) as pair:
+        for number in range(48):
+            assert pair.source.set(f"/top/{number % 4}/{number}", "\0" * 1_000_000).status == 201
+        assert pair.source.get("/", recursive="true").status == 500
+        assert pair.migrate("--into v3") == (0, 48, 0, {})
+
+
+def test_the_copy_continues_after_an_upload_that_the_target_cuts_short(servers, pair, tmp_path):
+    with secure_cluster(Kind.KVORUM, tmp_path / "target", 1, {"max-request-bytes": "1000"}) as (_, urls, ca, files):
+        tls = f"--cacert {ca} --cert {files.certificate} --key {files.key}"
+        pair.line = f"migrate --source {servers[0].address} --endpoints {urls[0]} {tls}"
+        pair.source.set("/huge", "x" * 8_000_000)
+        pair.source.set("/next", "v")
+        with mock.patch.object(V2Target, "threads", 1):
+            assert pair.migrate("--into v2") == (1, 1, 0, {"/huge": "limit"})
 
 
 def test_a_copy_into_the_source_gets_a_warning(servers, pair):

@@ -9,7 +9,7 @@ from loadtest.harness.launcher import Kind
 from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import NOWHERE, NOWHERE_ELSE, OURS, THEIRS
 from tests.kvorum.ctl.v2.tools import Running, ours, secure_cluster, theirs
-from tests.servers import start
+from tests.servers import STABLE_LEADER, start
 from tests.v2 import FLAGS, V2
 
 KINDS = [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)]
@@ -266,7 +266,7 @@ def test_endless_watches(servers, tmp_path, line):
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value)
 def test_three_members_with_mtls_and_authentication(kind, tmp_path):
-    with secure_cluster(kind, tmp_path / "cluster", 3) as (cluster, urls, ca, client):
+    with secure_cluster(kind, tmp_path / "cluster", 3, STABLE_LEADER) as (cluster, urls, ca, client):
         files = {"CA_FILE": ca, "CERT_FILE": client.certificate, "KEY_FILE": client.key, "USERNAME": "root:pw"}
         variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}
         endpoints = ",".join(urls)
@@ -290,3 +290,7 @@ def test_three_members_with_mtls_and_authentication(kind, tmp_path):
         cluster.members[0].stop()
         assert both("set /k w", 0).out == "w\n"
         assert both("cluster-health", 5).out.endswith("cluster is degraded\n")
+
+        removed = re.search(r"(\w+): name=m1 ", both("member list", 0).out)[1]
+        assert ours(endpoints, f"member remove {removed}", variables=variables).out.startswith("Removed member")
+        assert "name=m1" not in ours(endpoints, "member list", variables=variables).out

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvorum.ctl.v2.client import MAYBE_APPLIED, Access, Client, endpoint
 from kvorum.ctl.v2.commands import ALIASES, ROOT
 from kvorum.ctl.v2.responses import V2Error
 from kvorum.ctl.v2.session import Session, setting
+from kvorum.net.srv import SrvRecord
 from tests.clients.etcdctl import TIMEOUT_S
 from tests.kvorum.ctl.side_by_side import NOWHERE, OURS
 from tests.kvorum.ctl.test_commands import every
@@ -42,11 +44,11 @@ def test_a_write_in_doubt_is_not_repeated(failure, line):
     assert said.error.endswith(f"{MAYBE_APPLIED}\n")
 
 
-@pytest.mark.parametrize("failure", FAILURES)
-def test_a_read_fails_over(failure):
+@pytest.mark.parametrize(("failure", "line"), [*((failure, "get k") for failure in FAILURES), ("silence", "watch k")])
+def test_a_read_fails_over(failure, line):
     with scripted(FAILURES[failure]) as (first, _), scripted(EVENT) as (second, _):
-        timeout = "1s" if failure == "silence" else "30s"
-        assert ours(f"{first},{second}", f"--no-sync --timeout {timeout} --total-timeout 0 get k") == (0, "v\n", "")
+        timeout = "3s" if failure == "silence" else "30s"
+        assert ours(f"{first},{second}", f"--no-sync --timeout {timeout} --total-timeout 0 {line}") == (0, "v\n", "")
 
 
 def test_a_write_goes_to_the_member_that_responded():
@@ -167,13 +169,23 @@ def test_flags_precede_variables():
     assert chosen("-C a", ETCDCTL_ENDPOINTS="b") == "a"
     assert chosen("", ETCDCTL_PEERS="a", ETCDCTL_ENDPOINT="b") == "b"
     assert chosen("", ETCDCTL_ENDPOINTS="a", KVORUMCTL_ENDPOINTS="b") == "b"
+    assert chosen("--endpoints=", ETCDCTL_ENDPOINTS="b") == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "urls"),
+    [("--endpoints http://a.test:1", ["http://a.test:1"]), ("--insecure-discovery=false", ["https://m.test:2379"])],
+)
+def test_flags_precede_the_variables_of_discovery(monkeypatch, line, urls):
+    monkeypatch.setattr("kvorum.net.srv.srv_records", lambda _: [SrvRecord("m.test.", 2379, 0, 0)])
+    monkeypatch.setenv("ETCDCTL_DISCOVERY_SRV", "test")
+    monkeypatch.setenv("ETCDCTL_INSECURE_DISCOVERY", "true")
+    assert [one.url for one in Session(read(ROOT, f"{line} ls".split(), ALIASES)[0]).access.endpoints] == urls
 
 
 @pytest.mark.parametrize(("flag", "urls", "name"), [("", 1, "example.test"), ("--insecure-discovery", 2, "")])
 def test_srv_discovery(monkeypatch, flag, urls, name):
-    from kvorum.net import srv
-
-    monkeypatch.setattr(srv, "srv_records", lambda _: [srv.SrvRecord("m.example.test.", 2379, 0, 0)])
+    monkeypatch.setattr("kvorum.net.srv.srv_records", lambda _: [SrvRecord("m.example.test.", 2379, 0, 0)])
     access = Session(read(ROOT, f"-D example.test {flag} ls".split(), ALIASES)[0]).access
     assert [one.url for one in access.endpoints] == ["https://m.example.test:2379", "http://m.example.test:2379"][:urls]
     assert access.server_name == name
@@ -199,3 +211,16 @@ def test_the_variable_selects_the_api_and_v3_loads_nothing_of_v2(variables, word
     assert f"API version: {api}" in done.stdout
     assert ("'kvorum.ctl.v2" in done.stderr) == (not variables)
     assert "'kvorum.ctl.migrate" not in done.stderr
+
+
+def test_cluster_health_repeats_until_it_is_interrupted(monkeypatch):
+    def pause(_seconds):
+        if len(checks) == 2:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr("kvorum.ctl.v2.members.time", SimpleNamespace(sleep=pause))
+    with scripted(reply(200, b'{"health":"true"}'), reply(503, b'{"health":"false"}')) as (member, checks):
+        listing = b'{"members":[{"id":"a","clientURLs":["%b"]}]}' % member.encode()
+        with scripted(reply(200, listing)) as (url, _):
+            said = ours(url, "cluster-health -f")
+    assert (said.status, re.findall("cluster is (.*)", said.out)) == (0, ["healthy", "unavailable"])

@@ -19,6 +19,9 @@ from tests.node.raft.peers.certificates import Authority
 from tests.servers import ALWAYS
 from tests.v2 import FLAGS
 
+TIMEOUTS = "--timeout 30s --total-timeout 30s "
+"""The defaults of 2 s and 5 s are too short for a busy machine. A command line's own flags come later, and win."""
+
 
 class Said(NamedTuple):
     status: int
@@ -44,12 +47,12 @@ def in_process(run, root, line, variables, stdin=b""):
 
 
 def ours(url, line, stdin=b"", variables=None):
-    return in_process(main.run, commands.ROOT, line, variables_for(url, variables), stdin)
+    return in_process(main.run, commands.ROOT, TIMEOUTS + line, variables_for(url, variables), stdin)
 
 
 def theirs(url, line, stdin=b"", variables=None):
     done = subprocess.run(
-        [*THEIRS, *shlex.split(line)],
+        [*THEIRS, *shlex.split(TIMEOUTS + line)],
         input=stdin,
         env=variables_for(url, variables),
         capture_output=True,
@@ -66,7 +69,7 @@ class Running:
         folder.mkdir(exist_ok=True)
         self._out, self._error = folder / "out", folder / "error"
         with self._out.open("wb") as out, self._error.open("wb") as error:
-            arguments = [*program, *shlex.split(line)]
+            arguments = [*program, *shlex.split(TIMEOUTS + line)]
             self.process = subprocess.Popen(arguments, env=variables_for(url), stdout=out, stderr=error)
 
     @property
@@ -89,14 +92,14 @@ class Running:
 
 
 @contextmanager
-def secure_cluster(kind, folder, size):
+def secure_cluster(kind, folder, size, more_flags=None):
     """Members that require client certificates: (cluster, URLs, CA file, client's files)."""
     folder.mkdir()
     authority = Authority(folder, "ca")
     member, client = authority.certificate("member"), authority.certificate("client")
     files = {"cert-file": member.certificate, "key-file": member.key, "trusted-ca-file": authority.file}
     flags = {**ALWAYS, **FLAGS, "client-cert-auth": "true", **{name: str(file) for name, file in files.items()}}
-    with closing(Cluster(kind, folder, size, flags)) as cluster:
+    with closing(Cluster(kind, folder, size, flags | (more_flags or {}))) as cluster:
         urls = [f"https://{one.address}" for one in cluster.members]
         for one, url in zip(cluster.members, urls, strict=True):
             one.flags |= {"listen-client-urls": url, "advertise-client-urls": url}

@@ -1,0 +1,55 @@
+"""Compares the v2 access control of source and target. `migrate` cannot copy it, and reports each difference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from kvorum.cli.quoting import quoted
+from kvorum.ctl.migrate.plan import Problem, Reason
+from kvorum.ctl.v2.client import Client, Request
+from kvorum.ctl.v2.responses import field, items, strings
+
+Accounts = Mapping[str, frozenset[str]]
+"""The roles of each `user NAME`, the permissions of each `role NAME`, and `authentication` if it is enabled."""
+
+
+def read_accounts(client: Client) -> Accounts | None:
+    """None without the permission to list them. Raises V2Error."""
+    found: dict[str, frozenset[str]] = {}
+    for kind, grants in (("user", _roles), ("role", _permissions)):
+        response = client.send(Request("GET", f"/v2/auth/{kind}s"))
+        if response.status == 401:
+            return None
+        found |= {f"{kind} {field(one, kind, '')}": grants(one) for one in items(response.checked(), f"{kind}s")}
+    found.pop("role root", None)  # built in
+    if field(client.send(Request("GET", "/v2/auth/enable")).checked(), "enabled", False):
+        found["authentication"] = frozenset()
+    return found
+
+
+def _roles(user: Any) -> frozenset[str]:
+    return frozenset(field(role, "role", "") for role in items(user, "roles"))
+
+
+def _permissions(role: Any) -> frozenset[str]:
+    keys = field(field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
+    return frozenset(f"{access} {pattern}" for access in ("read", "write") for pattern in strings(keys, access))
+
+
+def differences(source: Accounts | None, target: Accounts) -> list[Problem]:
+    """The source's accounts that the target lacks, or has with other roles or permissions."""
+    if source is None:
+        return [Problem(Reason.ACCOUNT, "users and roles", "listing them needs the role root")]
+    return [
+        Problem(Reason.ACCOUNT, name, _detail(name, grants, target.get(name)))
+        for name, grants in source.items()
+        if target.get(name) != grants
+    ]
+
+
+def _detail(name: str, wanted: frozenset[str], found: frozenset[str] | None) -> str:
+    if found is None:
+        return "enabled only in the source" if name == "authentication" else ""
+    sides = (("source", wanted - found), ("target", found - wanted))
+    return "; ".join(f"only in the {side}: {', '.join(map(quoted, sorted(only)))}" for side, only in sides if only)
