@@ -110,7 +110,8 @@ def prepare_move(east: Sequence[str], west: Sequence[str], path: Path) -> list[s
         json.dumps({"clusters": clusters, "tenants": [{"name": "load", "keyspace": "load", "default": True}]})
     )
     return [
-        f"--{name}-command=" + shlex.join(command(source, "move", "load", f"--to={','.join(target)}"))
+        f"--{name}-command="
+        + shlex.join(command(source, "move", "load", "--freeze-timeout=30s", f"--to={','.join(target)}"))
         for name, source, target in (("move", east, west), ("return", west, east))
     ]
 

@@ -4,9 +4,10 @@ One user alternates between --move-command and --return-command. The maximum lat
 """
 
 import itertools
+import os
 import random
 import shlex
-import subprocess
+import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Mapping
@@ -84,13 +85,22 @@ class Mover(EtcdUser):
         began = time.perf_counter()
         load.in_flight += 1
         try:
-            result = subprocess.run(shlex.split(command), capture_output=True, text=True, check=False)
+            status, output = _execute(shlex.split(command))
         finally:
             load.in_flight -= 1
-        if result.returncode:
-            load.failed("command", "Move", time.perf_counter() - began, FaultError(result.stderr[-500:]))
+        if status:
+            load.failed("command", "Move", time.perf_counter() - began, FaultError(output[-500:]))
         else:
             load.done("command", "Move", time.perf_counter() - began)
+
+
+def _execute(command: list[str]) -> tuple[int, str]:
+    """A command's wait status and output. gevent's `subprocess` forks, and gRPC's threads can abort the child."""
+    with tempfile.TemporaryFile("w+", errors="replace") as output:
+        redirections = [(os.POSIX_SPAWN_DUP2, output.fileno(), descriptor) for descriptor in (1, 2)]
+        _, status = os.waitpid(os.posix_spawnp(command[0], command, os.environ, file_actions=redirections), 0)
+        output.seek(0)
+        return status, output.read()
 
 
 define(TenantMove)
