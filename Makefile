@@ -90,7 +90,7 @@ crash damage sim: export KVORUM_FRESH_SEEDS = 1
 
 crash: $(VENV)/installed-test  ## the long round of faults: kills of one member (ROUNDS=25), a cluster (CLUSTER_SECONDS=300), its clients (CLIENT_SECONDS=300)
 	KVORUM_CRASH_ROUNDS=$(or $(ROUNDS),25) KVORUM_CLUSTER_SECONDS=$(or $(CLUSTER_SECONDS),300) \
-	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) KVORUM_UPGRADE_WRITES=2000 \
+	  KVORUM_CLIENT_SECONDS=$(or $(CLIENT_SECONDS),300) KVORUM_UPGRADE_WRITES=2000 KVORUM_FULL=1 \
 	  $(BIN)/python -m pytest tests/crash tests/upgrade tests/kvorum/client/faults -s $(ARGS)
 
 damage: $(VENV)/installed-test  ## the damage sweep: DAMAGES=500 corrupted, truncated, deleted or unreadable files
@@ -107,6 +107,7 @@ moves: $(VENV)/installed-test  ## moves a tenant's Go clients between clusters, 
 
 sim: $(VENV)/installed-test  ## simulated clusters, raft cores and cutovers: SEEDS=1000 by default, or one SEED of a cluster with its trace
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(ARGS)
+	$(if $(SEED),,KVORUM_FULL=1 $(BIN)/python -m pytest tests/sim/test_mutations.py)
 	$(if $(SEED),,KVORUM_RAFT_SEEDS=$(or $(SEEDS),1000) $(BIN)/python -m pytest tests/node/raft/test_core_properties.py)
 	$(if $(SEED),,KVORUM_REPLICATION_ROUNDS=$(or $(ROUNDS),10) $(BIN)/python -m pytest tests/kvorum/replication/test_*simulation.py)
 

@@ -52,6 +52,7 @@ class Fleet:
     def command(self, at: int, *arguments: str, to: int | None = None) -> list[str]:
         """`kvorumctl keyspace ARGUMENTS` at a cluster."""
         command = [tool("kvorumctl"), "keyspace", *arguments, *connection_flags(self.clusters[at], "endpoints", "")]
+        command += ["--dial-timeout=30s", "--command-timeout=30s"]
         return command if to is None else command + connection_flags(self.clusters[to], "to", "to-")
 
     def run(self, at: int, *arguments: str, to: int | None = None) -> str:

@@ -41,7 +41,7 @@ def _marks(kind: Kind) -> list[pytest.MarkDecorator]:
     return [pytest.mark.full] if kind is Kind.REFERENCE else []
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def proxied_server(request: pytest.FixtureRequest) -> Iterator[Server | behind_proxy.Elsewhere]:
     """The shared kvorum, behind a gateway and a proxy; or the proxy that KVORUM_PROXY names."""
     if behind_proxy.ELSEWHERE is not None:

@@ -12,7 +12,7 @@ from kvorum.embed.ports import Port
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.node.front.metrics_table import families
-from tests.servers import ALWAYS, start, start_kvorum_cluster, start_reference_cluster
+from tests.servers import ALWAYS, STABLE_LEADER, start, start_kvorum_cluster, start_reference_cluster
 from tests.v2 import FLAGS, V2
 
 LENIENT = FLAGS | {"strict-reconfig-check": "false"}
@@ -22,7 +22,8 @@ HEADERS = ("Content-Type", "Allow", "X-Content-Type-Options")
 
 @pytest.fixture(scope="module")
 def clusters():
-    with start_kvorum_cluster(3, LENIENT | {"front-workers": "2"}) as ours, start_reference_cluster(3, LENIENT) as etcd:
+    flags = LENIENT | STABLE_LEADER
+    with start_kvorum_cluster(3, flags | {"front-workers": "2"}) as ours, start_reference_cluster(3, flags) as etcd:
         yield {Kind.KVORUM: ours, Kind.REFERENCE: etcd}
 
 

@@ -10,6 +10,7 @@ from datetime import datetime
 
 import pytest
 
+from loadtest.harness.launcher import wait_until
 from tests.seeds import rounds, seed
 from tests.servers import start_kvorum, start_reference
 from tests.v2 import FLAGS, V2
@@ -26,6 +27,7 @@ PRESENT = ("X-Etcd-Cluster-Id", "X-Raft-Index", "X-Raft-Term")
 @pytest.fixture
 def pair():
     with start_kvorum(FLAGS) as ours, start_reference(FLAGS) as theirs, V2(ours.address) as a, V2(theirs.address) as b:
+        wait_until(lambda: b.get("").index == 3, "etcd to store its cluster version, which takes an index")
         yield a, b
 
 

@@ -37,6 +37,7 @@ def test_WE1_WE7_a_live_reply_has_the_revision_of_its_events(api: Side) -> None:
     with api.watch() as stream:
         api.create(stream)
         first = api.put("a", b"1", lease=lease).header.revision
+        events(stream, 1)  # a new watch may still be catching up, and would then get both revisions in one response
         second = api(TxnRequest(success=[put_op(api.key("a"), b"2"), put_op(api.key("b"))])).header.revision
         events(stream, 3)
         one, two = batches(stream)

@@ -49,7 +49,7 @@ def test_one_compacts_and_moves_while_the_other_fills_its_quota(tmp_path):
                 with refusal.value as response:
                     assert b"database space exceeded" in response.read()
                 writer.wait_for(50)
-                fleet.run(0, "move", "moving", to=1)
+                fleet.run(0, "move", "moving", "--freeze-timeout=30s", to=1)
                 writer.wait_for(50)
             finally:
                 writer.stop.set()

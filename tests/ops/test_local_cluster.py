@@ -90,7 +90,7 @@ def run(kind: Kind, folder: Path, *options: str) -> Iterator[Run]:
                 stream.close()
 
 
-@pytest.fixture(params=list(Kind), ids=lambda kind: kind.value)
+@pytest.fixture(params=[Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)], ids=lambda kind: kind.value)
 def kind(request: pytest.FixtureRequest) -> Kind:
     kind: Kind = request.param
     return SUBJECT if kind is Kind.KVORUM else kind

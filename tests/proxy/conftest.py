@@ -11,7 +11,7 @@ from tests.servers import kvorum_server, reference_server, start_proxy
 __all__ = ["kvorum_server", "reference_server"]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def proxy(kvorum_server: Server) -> Iterator[Server]:
     """A proxy without further flags, in front of the member."""
     with start_proxy([kvorum_server.address]) as server:

@@ -204,33 +204,44 @@ def v2_watches_miss_the_removal_of_a_parent(patch: Patch) -> None:
     patch.setattr(Watches, "add", lambda self, watch, exists: add(self, watch, exists=False))
 
 
+PLANTED = [
+    (acknowledges_before_the_sync, Theme.ANYTHING, 31),
+    (responds_before_the_wal_sync, Theme.POWER, 1),
+    (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 7),
+    (reads_without_a_read_index, Theme.ANYTHING, 2),
+    (forgets_its_vote, Theme.ELECTIONS, 56),
+    (votes_for_a_shorter_log, Theme.ANYTHING, 32),
+    (applies_what_is_not_committed, Theme.ANYTHING, 12),
+    (writes_the_cursor_late, Theme.ANYTHING, 1),
+    (lets_leases_end_early_after_an_election, Theme.ANYTHING, 14),
+    (begins_watches_one_late, Theme.ANYTHING, 3),
+    (deletes_keys_of_a_lease_in_an_order_of_its_own, Theme.ANYTHING, 3),
+    (says_flushed_before_it_is, Theme.ANYTHING, 18),
+    (sends_members_away_before_that_is_on_disk, Theme.MEMBERS, 101),
+    (takes_quiet_hours_for_standing_still, Theme.ANYTHING, 1),
+    (trusts_what_can_be_read_after_a_failed_sync, Theme.DISKS, 8),
+    (writes_again_what_linux_has_given_up, Theme.DISKS, 8),
+    (remembers_rights_that_were_taken, Theme.ANYTHING, 2),
+    (takes_tokens_from_before_a_new_password, Theme.ANYTHING, 2),
+    (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 3),
+    (v2_reads_ignore_quorum, Theme.ANYTHING, 4),
+    (v2_keys_expire_early, Theme.ANYTHING, 2),
+    (v2_window_is_empty_after_a_restart, Theme.ANYTHING, 4),
+    (v2_watches_miss_the_removal_of_a_parent, Theme.ANYTHING, 6),
+]
+IN_MAKE_TEST = (
+    responds_before_the_wal_sync,
+    applies_what_is_not_committed,
+    writes_again_what_linux_has_given_up,
+    remembers_rights_that_were_taken,
+    v2_watches_miss_the_removal_of_a_parent,
+)
+"""These tests check the simulator and not kvorum, so `make test` runs one for each kind of check."""
+
+
 @pytest.mark.parametrize(
     ("plant", "theme", "first"),
-    [
-        (acknowledges_before_the_sync, Theme.ANYTHING, 31),
-        (responds_before_the_wal_sync, Theme.POWER, 1),
-        (keeps_leading_with_a_hung_disk, Theme.ANYTHING, 7),
-        (reads_without_a_read_index, Theme.ANYTHING, 2),
-        (forgets_its_vote, Theme.ELECTIONS, 56),
-        (votes_for_a_shorter_log, Theme.ANYTHING, 32),
-        (applies_what_is_not_committed, Theme.ANYTHING, 12),
-        (writes_the_cursor_late, Theme.ANYTHING, 1),
-        (lets_leases_end_early_after_an_election, Theme.ANYTHING, 14),
-        (begins_watches_one_late, Theme.ANYTHING, 3),
-        (deletes_keys_of_a_lease_in_an_order_of_its_own, Theme.ANYTHING, 3),
-        (says_flushed_before_it_is, Theme.ANYTHING, 18),
-        (sends_members_away_before_that_is_on_disk, Theme.MEMBERS, 101),
-        (takes_quiet_hours_for_standing_still, Theme.ANYTHING, 1),
-        (trusts_what_can_be_read_after_a_failed_sync, Theme.DISKS, 8),
-        (writes_again_what_linux_has_given_up, Theme.DISKS, 8),
-        (remembers_rights_that_were_taken, Theme.ANYTHING, 2),
-        (takes_tokens_from_before_a_new_password, Theme.ANYTHING, 2),
-        (copies_for_clients_what_was_flushed_alone, Theme.ANYTHING, 3),
-        (v2_reads_ignore_quorum, Theme.ANYTHING, 4),
-        (v2_keys_expire_early, Theme.ANYTHING, 2),
-        (v2_window_is_empty_after_a_restart, Theme.ANYTHING, 4),
-        (v2_watches_miss_the_removal_of_a_parent, Theme.ANYTHING, 6),
-    ],
+    [pytest.param(*row, marks=() if row[0] in IN_MAKE_TEST else pytest.mark.full) for row in PLANTED],
 )
 def test_a_planted_fault_is_found(
     plant: Callable[[Patch], None], theme: Theme, first: int, monkeypatch: Patch, record_property: Any

@@ -11,7 +11,7 @@ from tests.sim.seeds import digest_under, run_seeds
 SEEDS = rounds(40, "KVORUM_SIM_SEEDS")
 
 
-@pytest.mark.parametrize("seed", [3, 7])
+@pytest.mark.parametrize("seed", [3, pytest.param(7, marks=pytest.mark.full)])
 def test_a_seed_replays_exactly(seed: int) -> None:
     """Also when it is traced."""
     one, other = run(seed), run(seed, traced=True)
@@ -19,7 +19,7 @@ def test_a_seed_replays_exactly(seed: int) -> None:
     assert one.events == other.events
 
 
-@pytest.mark.parametrize("seed", [2, 5])
+@pytest.mark.parametrize("seed", [pytest.param(2, marks=pytest.mark.full), 5])
 def test_no_order_of_sets_decides_anything(seed: int) -> None:
     assert digest_under(1, seed) == digest_under(2, seed)
 

@@ -66,6 +66,8 @@ def test_keyspaces_are_rejected_until_every_member_supports_them(tmp_path):
         current, _, older = cluster.members
         install(older, previous)
         cluster.start()
+        with current.client() as db:
+            db.get("k")  # linearizable, so it has applied every member's announcement
         with pytest.raises(EtcdError, match='capability "keyspaces"') as raised:
             create_keyspace(current, "alpha")
         assert [member for member in cluster.members if f"({member.name}," in str(raised.value)] == [older]

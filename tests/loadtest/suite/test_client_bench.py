@@ -10,9 +10,6 @@ from loadtest.harness.launcher import Kind
 from loadtest.suite.client_bench import COMPARISONS, ClientBench, other_clients
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import FIGURES, Result
-from tests.servers import kvorum_server
-
-__all__ = ["kvorum_server"]
 
 
 @pytest.fixture(scope="module")

@@ -7,9 +7,6 @@ from loadtest.suite import tool_bench
 from loadtest.suite.loads import QUICK
 from loadtest.suite.targets import FIGURES
 from loadtest.suite.tool_bench import CASES, ToolBench
-from tests.servers import kvorum_server
-
-__all__ = ["kvorum_server"]
 
 
 def test_both_tools_are_measured(kvorum_server):

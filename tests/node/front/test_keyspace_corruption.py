@@ -25,6 +25,7 @@ from tests.kvorum.utl.commands import save
 from tests.node.flags.parsed import config
 from tests.node.front.test_corruption_checks import Surroundings
 from tests.node.start.test_other_data import alarms
+from tests.servers import ALWAYS, STABLE_LEADER
 
 PERIODIC = {"corrupt-check-time": "50ms"}
 COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time": "50ms"}
@@ -32,7 +33,7 @@ COMPACTION = {"feature-gates": "CompactHashCheck=true", "compact-hash-check-time
 
 @pytest.mark.parametrize("flags", [PERIODIC, COMPACTION], ids=["periodic", "compaction"])
 def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
-    with running_cluster(Kind.KVORUM, 3, {**flags, "bcrypt-cost": "4"}) as cluster:
+    with running_cluster(Kind.KVORUM, 3, flags | ALWAYS | STABLE_LEADER) as cluster:
         leader = cluster.wait_for_leader()
         follower = next(one for one in cluster.members if one is not leader)
 

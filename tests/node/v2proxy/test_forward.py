@@ -8,6 +8,7 @@ import orjson
 import pytest
 import uvloop
 
+from kvorum.embed.ports import Port
 from kvorum.node.front.http.access import Access
 from kvorum.node.v2proxy import forward
 from kvorum.node.v2proxy.clients import Clients
@@ -32,7 +33,7 @@ class Rig:
         self.stack, self.lines = stack, []
 
     async def start(self, *flags, connections=100):
-        settings = config("--proxy=on", *flags)
+        settings = config("--proxy=on", "--proxy-dial-timeout=0", *flags)
         log = Logger((lambda _, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.endpoints, self.metrics = Endpoints(settings.v2_proxy.failure_wait_s, lambda _: None), Metrics()
         pool, clients = Pool(TLS, settings.v2_proxy), Clients(connections)
@@ -57,11 +58,12 @@ class Rig:
             self.stack.callback(lambda: writer.transport.abort())  # also keeps the writer alive
             accepted.put_nowait((reader, writer))
 
-        server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
-        self.stack.callback(server.close)
-        self.add(server.sockets[0].getsockname()[1])
         if is_down:
-            server.close()
+            self.add(self.stack.enter_context(Port()).number)
+        else:
+            server = await asyncio.start_server(on_connection, "127.0.0.1", 0)
+            self.stack.callback(server.close)
+            self.add(server.sockets[0].getsockname()[1])
         return accepted
 
     async def send(self, line, *fields, body=b""):

@@ -3,28 +3,44 @@
 import contextlib
 import json
 
+import pytest
+
+from kvorum import Client
 from kvorum.pb.operator_pb2 import CreateRequest
-from tests.calls import Api
+from kvorum.replication.catalog import CREATE
+from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.behind_proxy import MODULES
 from tests.proxy.tenants.test_two_at_once import begin, expect_success
-from tests.servers import start_kvorum, start_proxy
+from tests.servers import ALWAYS, STABLE_LEADER, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")
 
 
-def test_rows_hold_beside_a_neighbour(tmp_path):
-    with start_kvorum() as member, Api(member.address) as api, contextlib.ExitStack() as stack:
+@pytest.fixture(params=["member", pytest.param("secure cluster", marks=pytest.mark.full)])
+def upstream(request):
+    """An operator's client, the endpoints, and the proxy's flags for them."""
+    if request.param == "member":
+        with start_kvorum() as member, Client(member.address, timeout=30) as operator:
+            yield operator, [member.address], {}
+    else:
+        with running_secure_cluster(ALWAYS | STABLE_LEADER) as cluster, cluster.client(cluster.addresses) as operator:
+            yield operator, cluster.addresses, cluster.client_flags
+
+
+def test_rows_hold_beside_a_neighbour(upstream, tmp_path):
+    operator, endpoints, flags = upstream
+    with contextlib.ExitStack() as stack:
         ports = []
         for group in ("open", "users"):
             tenants = [{"name": host, "keyspace": f"{group}-{host}", "authorities": [host]} for host in HOSTS]
             for number, tenant in enumerate(tenants, 1 + 2 * len(ports)):
-                api(
-                    CreateRequest(
-                        name=tenant["keyspace"], nonce=number, lineage=number, settings={"quota_bytes": 2 << 30}
-                    )
+                settings = {"quota_bytes": 2 << 30}
+                operator.call(
+                    CREATE, CreateRequest(name=tenant["keyspace"], nonce=number, lineage=number, settings=settings)
                 )
-            (tmp_path / group).write_text(json.dumps({"tenants": tenants}))
-            proxy = stack.enter_context(start_proxy([member.address], {"namespaces-file": str(tmp_path / group)}))
+            login = {"user": "root", "password": PASSWORD}
+            (tmp_path / group).write_text(json.dumps({"tenants": tenants, "operator": login}))
+            proxy = stack.enter_context(start_proxy(endpoints, flags | {"namespaces-file": str(tmp_path / group)}))
             ports.append(proxy.address.rpartition(":")[2])
         rows = tuple(sorted(name.partition(".test_")[2] for name in MODULES))
         expect_success(

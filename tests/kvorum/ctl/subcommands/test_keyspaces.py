@@ -41,6 +41,8 @@ def command(server, line):
         Path(sys.executable).with_name("kvorumctl"),
         f"--endpoints={server.address}",
         "--user=root:operator",
+        "--dial-timeout=30s",
+        "--command-timeout=30s",
         *line.split(),
     ]
 
