@@ -41,6 +41,8 @@ def differences(source: Accounts | None, target: Accounts) -> list[Problem]:
     """The source's accounts that the target lacks, or has with other roles or permissions."""
     if source is None:
         return [Problem(Reason.ACCOUNT, "users and roles", "listing them needs the role root")]
+    if "authentication" in source and "role guest" in target:  # without that role, anonymous clients have no access
+        source = {"role guest": frozenset(), **source}
     return [
         Problem(Reason.ACCOUNT, name, _detail(name, grants, target.get(name)))
         for name, grants in source.items()

@@ -308,6 +308,8 @@ def test_keys_that_the_target_would_leave_open_are_reported():
         assert pair.target.call("PUT", "auth/enable").status == 200
         assert pair.migrate(flags) == (1, 0, 0, {"role guest": "account"})
         assert pair.report["not_copied"][0]["detail"] == 'only in the target: "read /*", "write /*"'
+        assert pair.source.call("DELETE", "auth/roles/guest").status == 200
+        assert pair.migrate(flags) == (1, 0, 0, {"role guest": "account"})
         assert pair.target.call("PUT", "auth/roles/guest", json=revoke).status == 200
         assert pair.migrate(flags) == (0, 0, 0, {})
 
