@@ -157,6 +157,7 @@ def test_a_stopped_child_is_noticed_and_replaced() -> None:
         verify(clients, [server], last)
 
 
+@pytest.mark.full
 def test_a_graceful_restart_is_as_clean(server: Server) -> None:
     choose = random.Random(SEED)
     clients = clients_of(server)

@@ -33,7 +33,7 @@ def server(tmp_path):
         yield server
 
 
-@pytest.mark.parametrize(("suffix", "repeats"), [("sst", 200), ("blob", 1000)])
+@pytest.mark.parametrize(("suffix", "repeats"), [("sst", 200), pytest.param("blob", 1000, marks=pytest.mark.full)])
 def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path, suffix, repeats):
     with start_kvorum_cluster() as cluster:
         leader = cluster.wait_for_leader()
@@ -71,7 +71,9 @@ def test_a_corrupt_follower_reports_itself_and_the_others_keep_serving(tmp_path,
         assert get(leader, "/health")[0] == 200
 
 
-@pytest.mark.parametrize("number", [errno.EDQUOT, errno.EIO], ids=errno.errorcode.get)
+@pytest.mark.parametrize(
+    "number", [pytest.param(errno.EDQUOT, marks=pytest.mark.full), errno.EIO], ids=errno.errorcode.get
+)
 def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, number):
     server.environment |= io_errors.environment
     server.start()
@@ -90,7 +92,7 @@ def test_a_sticky_write_error_shows_in_health_and_clears(server, io_errors, numb
         assert api.status(rpc.PutRequest(key=b"after")) == OK
 
 
-@pytest.mark.parametrize("end", [Server.stop, Server.kill])
+@pytest.mark.parametrize("end", [pytest.param(Server.stop, marks=pytest.mark.full), Server.kill])
 def test_a_member_is_restored_from_its_store_and_its_damaged_wal(server, tmp_path, end):
     server.start()
     fill(server.address)

@@ -71,6 +71,7 @@ def test_every_answer_and_event_is_the_reference_s(pairs: Pairs[Pair], sequence:
         note(f"subject at revision {pair.now}")
 
 
+@pytest.mark.full
 @many(PROXY_EXAMPLES)
 @given(sequence=sequences())
 def test_a_gateway_and_a_proxy_change_no_answer(pairs_behind_a_proxy: Pairs[Pair], sequence: list[Step]) -> None:

@@ -286,6 +286,7 @@ def test_every_user_is_answered_as_by_the_reference(courts: Pairs[Courts], seque
         pair.run(sequence)
 
 
+@pytest.mark.full
 @many(EXAMPLES // 3)
 @given(sequence=sequences)
 def test_a_gateway_and_a_proxy_change_nothing_for_users(

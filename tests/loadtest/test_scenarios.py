@@ -199,7 +199,10 @@ class Made(NamedTuple):
 @pytest.mark.parametrize(
     "made",
     [
-        Made("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
+        pytest.param(
+            Made("watch_fan_out", "gateway+proxy", ("--watches", "2"), {"Put", "Watch create", "Watch event"}),
+            marks=pytest.mark.full,
+        ),
         Made("tenant_move", "proxy", ("--move-every", "0.5"), {"Put", "Watch event", "Move"}),
         Made(
             "noisy_neighbour",

@@ -45,7 +45,7 @@ def last_error(member: Server) -> str:
     return str(line["error"])
 
 
-@pytest.mark.parametrize("kind", list(Kind))
+@pytest.mark.parametrize("kind", [Kind.KVORUM, pytest.param(Kind.REFERENCE, marks=pytest.mark.full)])
 def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
     with running(kind) as service:
         announce(service, "3")
@@ -64,7 +64,7 @@ def test_three_members_meet(kind: Kind, tmp_path: Path) -> None:
             assert last_error(late) == "discovery: cluster is full"
 
 
-@pytest.mark.parametrize("kind", list(Kind))
+@pytest.mark.parametrize("kind", [pytest.param(Kind.KVORUM, marks=pytest.mark.full), Kind.REFERENCE])
 def test_the_other_cluster_may_ask_for_a_user_and_tls(kind: Kind, tmp_path: Path) -> None:
     cert = tmp_path / "cert.pem"
     write_certificate(str(cert), str(tmp_path / "key.pem"), ["127.0.0.1"], 1)
