@@ -11,7 +11,7 @@ from kvorum.replication.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.behind_proxy import MODULES
 from tests.proxy.tenants.test_two_at_once import begin, expect_success
-from tests.servers import ALWAYS, STABLE_LEADER, start_kvorum, start_proxy
+from tests.servers import ALWAYS, start_kvorum, start_proxy
 
 HOSTS = ("127.0.0.1", "localhost")
 
@@ -23,7 +23,7 @@ def upstream(request):
         with start_kvorum() as member, Client(member.address, timeout=30) as operator:
             yield operator, [member.address], {}
     else:
-        with running_secure_cluster(ALWAYS | STABLE_LEADER) as cluster, cluster.client(cluster.addresses) as operator:
+        with running_secure_cluster(ALWAYS) as cluster, cluster.client(cluster.addresses) as operator:
             yield operator, cluster.addresses, cluster.client_flags
 
 
