@@ -236,7 +236,7 @@ IN_MAKE_TEST = (
     remembers_rights_that_were_taken,
     v2_watches_miss_the_removal_of_a_parent,
 )
-"""These tests check the simulator and not kvorum, so `make test` runs one for each kind of check."""
+"""These tests check the simulator and not kvorum, so `make test` runs a sample. `make sim` runs all."""
 
 
 @pytest.mark.parametrize(
