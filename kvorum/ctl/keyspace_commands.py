@@ -1,0 +1,81 @@
+"""The command `kvorumctl keyspace` with its flags, some of which `kvorumctl replica` shares."""
+
+from typing import Final
+
+from kvorum.cli.commands import Command
+from kvorum.cli.flags import STRINGS, Flag, duration, switch, text
+
+
+def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tuple[Flag, ...]:
+    """The endpoints, TLS files and login of a second cluster."""
+    return (
+        Flag(flag, STRINGS, (), f"Comma-separated {endpoints} of the {role}'s members."),
+        text(f"{flag}-cacert", f"CA bundle for verifying the {role}'s certificates."),
+        text(f"{flag}-cert", f"TLS client certificate file for the {role} (mTLS)."),
+        text(f"{flag}-key", f"TLS private key file for --{flag}-cert."),
+        text(f"{flag}-user", f"User of the {role}, as NAME or NAME:PASSWORD; it needs the root role."),
+        text(f"{flag}-password", f"Password for --{flag}-user."),
+    )
+
+
+TO: Final = cluster_flags("to", "target")
+
+SETTINGS: Final = (
+    text("quota", "Storage quota of the keyspace, such as 500MB; 0 means none. A new keyspace gets 2GiB."),
+    text("auto-compaction-retention", "History that the keyspace retains: a duration, hours or revisions; 0 is all."),
+    text(
+        "auto-compaction-mode",
+        "Unit of the retention: periodic or revision.",
+        "periodic",
+        values=("periodic", "revision"),
+    ),
+)
+RATE: Final = text("import-rate", "Maximum bytes per second for importing a snapshot into a keyspace.", "64MiB")
+SEED: Final = (switch("reseed", "Replace the replica of --keyspace from a new snapshot."), RATE, *SETTINGS)
+FREEZE: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
+YES: Final = switch("yes", "Do not ask for confirmation.")
+
+
+def _keyspace(
+    name: str, help: str, arguments: str, *flags: Flag, formats: tuple[str, ...] = ("simple", "json")
+) -> Command:
+    function = name + "_" * (name in ("list", "import"))
+    return Command(name, help, f"kvorum.ctl.subcommands.keyspaces:{function}", arguments, flags, formats=formats)
+
+
+KEYSPACE: Final = Command(
+    "keyspace",
+    "Manage named keyspaces, each with its own revisions, leases, users and quota.",
+    commands=(
+        _keyspace("create", "Create an empty keyspace.", "NAME", *SETTINGS),
+        _keyspace("list", "List the keyspaces with their state and size.", "", formats=("simple", "json", "table")),
+        _keyspace("status", "Print a keyspace's state, size and settings.", "NAME"),
+        _keyspace("update", "Change a keyspace's quota or auto-compaction.", "NAME", *SETTINGS),
+        _keyspace(
+            "delete",
+            "Delete a keyspace with all its data.",
+            "NAME",
+            text("id", "ID of the copy to delete, if the name has several."),
+            YES,
+            formats=("simple",),
+        ),
+        _keyspace(
+            "import",
+            "Create a keyspace from an etcd snapshot file.",
+            "NAME FILE",
+            *SETTINGS,
+            RATE,
+            switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
+        ),
+        _keyspace(
+            "move",
+            "Move a keyspace to another cluster while it serves, or finish an interrupted move.",
+            "NAME",
+            *TO,
+            RATE,
+            FREEZE,
+            switch("keep-source", "Keep the retired copy at the source."),
+            switch("abort", "Undo an interrupted move, and delete its copy at the target."),
+        ),
+    ),
+)
