@@ -13,3 +13,6 @@ V2_FORM_FACTOR: Final = 6
 
 V2_LISTING_ADVICE: Final = "list it in parts"
 """Ends the error of a v2 listing that is too large. `kvorumctl migrate` recognizes it."""
+
+V2_ANY_STATE_HEADER: Final = "X-Kvorum-Any-State"
+"""With the value "true", a member serves v2 keys although its default keyspace is not active. For copying them."""

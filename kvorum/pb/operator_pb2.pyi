@@ -85,18 +85,20 @@ class Catalog(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
-    __slots__ = ("name", "nonce", "lineage", "settings", "importing")
+    __slots__ = ("name", "nonce", "lineage", "settings", "importing", "replaces")
     NAME_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     IMPORTING_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
     name: str
     nonce: int
     lineage: int
     settings: Settings
     importing: bool
-    def __init__(self, name: _Optional[str] = ..., nonce: _Optional[int] = ..., lineage: _Optional[int] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., importing: _Optional[bool] = ...) -> None: ...
+    replaces: int
+    def __init__(self, name: _Optional[str] = ..., nonce: _Optional[int] = ..., lineage: _Optional[int] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., importing: _Optional[bool] = ..., replaces: _Optional[int] = ...) -> None: ...
 
 class Attempt(_message.Message):
     __slots__ = ("id", "phase", "source_cluster_id", "source_id", "source_version", "target_id", "source_endpoints")
@@ -151,15 +153,17 @@ class Progress(_message.Message):
     def __init__(self, reported_ms: _Optional[int] = ..., source_revision: _Optional[int] = ..., caught_up_ms: _Optional[int] = ..., verified_ms: _Optional[int] = ..., verified_revision: _Optional[int] = ..., verified_compact_revision: _Optional[int] = ..., verified_hash: _Optional[int] = ..., error: _Optional[str] = ..., source_cluster_id: _Optional[int] = ...) -> None: ...
 
 class DescribeRequest(_message.Message):
-    __slots__ = ("leases", "users")
+    __slots__ = ("leases", "users", "v2")
     LEASES_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
+    V2_FIELD_NUMBER: _ClassVar[int]
     leases: bool
     users: bool
-    def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ...) -> None: ...
+    v2: bool
+    def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +178,7 @@ class Description(_message.Message):
     ALARMS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
+    V2_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
     compact_revision: int
@@ -188,7 +193,22 @@ class Description(_message.Message):
     alarms: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.AlarmMember]
     writes: int
     reads: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ...) -> None: ...
+    v2: V2Summary
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ...) -> None: ...
+
+class V2Summary(_message.Message):
+    __slots__ = ("nodes", "more", "accounts", "auth_enabled", "all_members_stop")
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    AUTH_ENABLED_FIELD_NUMBER: _ClassVar[int]
+    ALL_MEMBERS_STOP_FIELD_NUMBER: _ClassVar[int]
+    nodes: int
+    more: bool
+    accounts: int
+    auth_enabled: bool
+    all_members_stop: bool
+    def __init__(self, nodes: _Optional[int] = ..., more: _Optional[bool] = ..., accounts: _Optional[int] = ..., auth_enabled: _Optional[bool] = ..., all_members_stop: _Optional[bool] = ...) -> None: ...
 
 class Users(_message.Message):
     __slots__ = ("revision", "enabled", "users", "roles")
@@ -203,7 +223,7 @@ class Users(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., enabled: _Optional[bool] = ..., users: _Optional[_Iterable[_Union[_auth_pb2.User, _Mapping[str, object]]]] = ..., roles: _Optional[_Iterable[_Union[_auth_pb2.Role, _Mapping[str, object]]]] = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases", "settings", "compact_revision")
+    __slots__ = ("action", "id", "version", "new_id", "lineage", "epoch", "replicator", "attempt", "revision", "lease_count", "bump_revision", "keep_leases", "settings", "compact_revision", "replaces")
     class Action(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         INVALID: _ClassVar[ChangeRequest.Action]
@@ -221,6 +241,7 @@ class ChangeRequest(_message.Message):
         DELETE: _ClassVar[ChangeRequest.Action]
         FINISH_IMPORT: _ClassVar[ChangeRequest.Action]
         FINISH_SEED: _ClassVar[ChangeRequest.Action]
+        REPLACE: _ClassVar[ChangeRequest.Action]
     INVALID: ChangeRequest.Action
     LINK: ChangeRequest.Action
     CLAIM: ChangeRequest.Action
@@ -236,6 +257,7 @@ class ChangeRequest(_message.Message):
     DELETE: ChangeRequest.Action
     FINISH_IMPORT: ChangeRequest.Action
     FINISH_SEED: ChangeRequest.Action
+    REPLACE: ChangeRequest.Action
     ACTION_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -250,6 +272,7 @@ class ChangeRequest(_message.Message):
     KEEP_LEASES_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
     action: ChangeRequest.Action
     id: int
     version: int
@@ -264,7 +287,8 @@ class ChangeRequest(_message.Message):
     keep_leases: bool
     settings: Settings
     compact_revision: int
-    def __init__(self, action: _Optional[_Union[ChangeRequest.Action, str]] = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., new_id: _Optional[int] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., replicator: _Optional[str] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., revision: _Optional[int] = ..., lease_count: _Optional[int] = ..., bump_revision: _Optional[int] = ..., keep_leases: _Optional[bool] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ...) -> None: ...
+    replaces: int
+    def __init__(self, action: _Optional[_Union[ChangeRequest.Action, str]] = ..., id: _Optional[int] = ..., version: _Optional[int] = ..., new_id: _Optional[int] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ..., replicator: _Optional[str] = ..., attempt: _Optional[_Union[Attempt, _Mapping[str, object]]] = ..., revision: _Optional[int] = ..., lease_count: _Optional[int] = ..., bump_revision: _Optional[int] = ..., keep_leases: _Optional[bool] = ..., settings: _Optional[_Union[Settings, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., replaces: _Optional[int] = ...) -> None: ...
 
 class ReplicateRequest(_message.Message):
     __slots__ = ("id", "version", "data", "offset", "total_bytes", "checksum")

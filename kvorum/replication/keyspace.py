@@ -42,9 +42,10 @@ class Keyspace:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    async def describe(self, *, leases: bool = False, users: bool = False) -> Description:
+    async def describe(self, *, leases: bool = False, users: bool = False, v2: bool = False) -> Description:
         """A linearizable description."""
-        return await retried(lambda: self._connection.call(DESCRIBE, DescribeRequest(leases=leases, users=users)))
+        request = DescribeRequest(leases=leases, users=users, v2=v2)
+        return await retried(lambda: self._connection.call(DESCRIBE, request))
 
     async def change(
         self, entry: CatalogEntry, action: ChangeRequest.Action, done: Callable[[CatalogEntry], bool], **fields: Any

@@ -328,6 +328,8 @@ class FrontProcess:
                 self._logger.info("the keyspace is active")
             else:
                 self._logger.info("rejecting client requests", reason=rejection.message)
+        if rejection is not None and self._v2 is not None:
+            self._v2.watches.resume_all()
         if rejection == errors.IS_RETIRED:
             self.watches.end_all(rejection)
             for stream in list(self.member.streams):

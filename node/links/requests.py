@@ -51,6 +51,7 @@ class Op(IntEnum):
     RETIRE_ALL = 44  # logged by --force-new-cluster
     KEYSPACE_CREATE = 45
     V2_WRITE = 46  # see `v2.py`
+    V2_OVERWRITE = 47  # a V2_WRITE that NOSPACE rejects only if it grows its node
     # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65

@@ -46,7 +46,11 @@ RECURSIVE: Final = 2
 REFRESH: Final = 4
 NO_VALUE: Final = 8
 FINAL_SLASH: Final = 16
-"""Flags of a request. Permissions are matched against the path with its final slash."""
+ANY_STATE: Final = 32
+"""Flags of a request. Permissions are matched against the path with its final slash. Without ANY_STATE, keys are served
+only while the default keyspace is active."""
+
+KEY_WRITES: Final = frozenset(range(Action.SET, Action.COMPARE_AND_DELETE + 1))
 
 GUEST: Final = b""
 MEMBER: Final = b"m"

@@ -80,7 +80,9 @@ def _access(session: Session, urls: Iterable[str], tls: Tls | None, user: User |
     limit = session.given["max-recv-bytes"] or RESPONSE_BYTES
     trace = partial(print, file=sys.stderr) if session.given["debug"] else None
     connect_s = session.login_timeout_s or None
-    return Access(endpoints, context, user, connect_s, session.timeout_s, response_bytes=limit, trace=trace)
+    return Access(
+        endpoints, context, user, connect_s, session.timeout_s, response_bytes=limit, trace=trace, any_state=True
+    )
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from kvorum.cli.quoting import quoted
 from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.ctl.settings import TIME_OUT, Tls, User
 from kvorum.ctl.v2.responses import Event, Response, V2Error
+from kvorum.limits import V2_ANY_STATE_HEADER
 from kvorum.net.tcp_keepalive import keep_alive
 from kvorum.runtime.platforms import unix_family
 from kvorum.urls import split_host_port
@@ -128,6 +129,8 @@ class Access(NamedTuple):
     server_name: str = ""
     response_bytes: int = RESPONSE_BYTES
     trace: Callable[[str], None] | None = None
+    any_state: bool = False
+    """Also reach the keys of a kvorum cluster that is frozen, retired or a replica."""
 
 
 class _Failed(Exception):
@@ -151,7 +154,7 @@ class Client:
         self.endpoints = list(access.endpoints)
         self._reuse = reuse
         self._open: tuple[http.client.HTTPConnection, socket.socket] | None = None
-        self._headers = {}
+        self._headers = {V2_ANY_STATE_HEADER: "true"} if access.any_state else {}
         if access.user is not None:
             credentials = ":".join(access.user).encode("utf-8", "surrogateescape")
             self._headers["Authorization"] = f"Basic {b64encode(credentials).decode()}"
@@ -186,7 +189,8 @@ class Client:
                 if response.status < 500 or any_status:
                     return response
                 text = _server_error(self.endpoints[0], response)  # 501 is from a read-only proxy
-                raise _Failed(text, was_sent=response.status != 501, was_rejected=True)
+                was_sent = response.status != 501 and b'"cause":"kvorum: request not applied' not in response.body
+                raise _Failed(text, was_sent=was_sent, was_rejected=True)
             except _Failed as error:
                 failures.append(error)
                 in_doubt = error.was_sent and request.method != "GET"

@@ -38,7 +38,7 @@ IN_ANY_STATE: Final = frozenset(
         *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MEMBER_LIST),
         *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE),
         *(Op.ALARM, Op.HASH, Op.HASH_KV, Op.COMPACTION_HASHES, Op.DEFRAGMENT, Op.STREAM_CREDIT),
-        Op.V2_WRITE,  # the v2 tree is not replicated between clusters
+        *(Op.V2_WRITE, Op.V2_OVERWRITE),  # see `V2Machine.write`
     }
 )
 """All other operations require an active keyspace."""

@@ -21,7 +21,7 @@ from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.named import NamedKeyspaces
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, V2_FORMAT, Cursor
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.capabilities import VALUE_POINTERS, release_of
+from kvorum.node.capabilities import V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.check import has_put
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
@@ -41,6 +41,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import decode_change
 from kvorum.node.raft.core.messages import EntryType
 from kvorum.pb.internal_pb2 import MemberChange
+from kvorum.pb.operator_pb2 import V2Summary
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     DowngradeRequest,
@@ -60,7 +61,7 @@ APPLY: Final = int(Process.APPLY)
 CHANGES_CHECKS: Final = frozenset({Op.ALARM, Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.CATALOG_CHANGE, Op.RETIRE_ALL})
 """Operations that change which checks later requests need."""
 
-HAS_FOLLOW_UP: Final = CHANGES_CHECKS | {Op.V2_WRITE}
+HAS_FOLLOW_UP: Final = CHANGES_CHECKS | {Op.V2_WRITE, Op.V2_OVERWRITE}
 
 SLICE_BYTES: Final = 24 << 10
 REQUEST_BYTES: Final = 100
@@ -147,6 +148,7 @@ class StateMachine(KeyspaceMachine):
                 Op.RETIRE_ALL: self._retire_all,
                 Op.KEYSPACE_CREATE: self.named.create,
                 Op.V2_WRITE: self._v2_write,
+                Op.V2_OVERWRITE: partial(self._v2_write, may_overwrite=True),
             }
         )
         self._change_handlers: Handlers = {
@@ -298,12 +300,18 @@ class StateMachine(KeyspaceMachine):
         if self.v2 is None:
             from kvorum.node.apply.v2.machine import V2Machine  # most members never need it
 
-            self.v2 = V2Machine(self.store, self.alarms)
+            self.v2 = V2Machine(self.store, self.alarms, self.replica)
         return self.v2
 
-    def _v2_write(self, body: bytes) -> bytes:
+    def v2_summary(self) -> V2Summary:
+        """For the tools that must not leave v2 data behind unnoticed."""
+        summary = V2Summary() if self.v2 is None else self.v2.summary()
+        summary.all_members_stop = self._all_published(V2_STATES)
+        return summary
+
+    def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:
         self.need_format(V2_FORMAT)
-        return self.load_v2().write(body, self.applied_index + 1)
+        return self.load_v2().write(body, self.applied_index + 1, may_overwrite)
 
     def _retire_all(self, body: bytes) -> bytes:
         self.named.retire_all()
@@ -316,11 +324,13 @@ class StateMachine(KeyspaceMachine):
 
     def _raise_format(self) -> None:
         """Members send each other their files, so the format rises only when every member has published support."""
+        if self._all_published(VALUE_POINTERS):
+            self.need_format(POINTERS_FORMAT)
+
+    def _all_published(self, capability: Capability) -> bool:
         membership = self.membership
         releases = [release_of(membership.version_of(member.ID)) for member in membership.members()]
-        supported = releases and all(release and VALUE_POINTERS.name in release.capabilities for release in releases)
-        if supported:
-            self.need_format(POINTERS_FORMAT)
+        return bool(releases) and all(release and capability.name in release.capabilities for release in releases)
 
     def _cluster_version(self, body: bytes) -> bytes:
         self._add_rows(self.membership.set_cluster_version(body))

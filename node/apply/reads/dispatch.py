@@ -49,6 +49,7 @@ from kvorum.node.links.requests import (
     pack_read,
 )
 from kvorum.node.slow_log import LINES_PER_S
+from kvorum.pb.operator_pb2 import DescribeRequest
 from kvorum.pb.rpc_pb2 import (
     DowngradeRequest,
     MemberListResponse,
@@ -421,6 +422,8 @@ class ReadDispatcher(SlicedReads):
     def _describe(self, keyspace: KeyspaceMachine, body: bytes) -> bytes:
         response = keyspace.usage(self._quota_bytes)
         response.max_request_bytes = self._max_request_bytes
+        if keyspace is self._machine and DescribeRequest.FromString(body).v2:
+            response.v2.CopyFrom(self._machine.v2_summary())
         return keyspace.replica.describe(body, response)
 
     def _leader_barrier(self, _keyspace: KeyspaceMachine, _body: bytes) -> bytes:

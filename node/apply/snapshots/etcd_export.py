@@ -25,6 +25,14 @@ from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, mark
+from kvorum.node.backup.contents import (
+    CATALOG_BUCKET,
+    CATALOG_CREATED,
+    CATALOG_ENTRY,
+    CATALOG_IDS,
+    V2_BUCKET,
+    keyspace_buckets,
+)
 from kvorum.node.backup.writer import Row, write_database
 from kvorum.node.datadir import FILE_MODE
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -37,15 +45,6 @@ AUTH_TABLE_END: Final = bytes((auth_rows.TABLE[0] + 1,))
 
 SCHEDULED: Final = b"scheduledCompactRev"
 FINISHED: Final = b"finishedCompactRev"
-
-CATALOG_BUCKET: Final = b"kvorum"
-CATALOG_CREATED: Final = b"created"
-CATALOG_ENTRY: Final = b"entry"
-CATALOG_IDS: Final = b"ids"
-"""The bucket exists only with replication or named keyspaces. Its keys: see `named.py` and `catalog.py`."""
-
-V2_BUCKET: Final = b"kvorum_v2"
-"""The rows of the v2 tree, without their common prefix."""
 
 _REPLICA_TTL: Final = (60).to_bytes(8)
 """For a replica's leases, whose TTL is unknown: the file format requires one."""
@@ -87,11 +86,6 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
 def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """All buckets of a cluster's file, sorted by name."""
     return iter(merge(_etcd_buckets(database), _own_buckets(database), key=itemgetter(0)))
-
-
-def keyspace_buckets(keyspace_id: int) -> tuple[bytes, bytes]:
-    """The names of a named keyspace's buckets. A key of the second is a bucket's name, a zero byte and its key."""
-    return b"kvorum/%016x/key" % keyspace_id, b"kvorum/%016x/rest" % keyspace_id
 
 
 def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:

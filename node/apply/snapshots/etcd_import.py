@@ -6,7 +6,7 @@ import struct
 from collections.abc import Container, Iterable
 from functools import cached_property
 from hashlib import sha256
-from typing import Final, Protocol
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -39,17 +39,17 @@ from kvorum.node.apply.mvcc.rows import (
     skipped_rows,
     versions_of,
 )
-from kvorum.node.apply.snapshots.etcd_export import (
+from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
+from kvorum.node.apply.v2.restore import restore_tree
+from kvorum.node.backup.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
     CATALOG_IDS,
-    FINISHED,
-    SCHEDULED,
     V2_BUCKET,
-    keyspace_buckets,
+    Buckets,
+    KeyspaceBuckets,
 )
-from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.node.backup.page import Damaged
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -61,27 +61,6 @@ _BATCH_ROWS: Final = 3000
 
 _SCHEDULED: Final = struct.Struct(">q")
 _FINISHED: Final = struct.Struct(">qQ")  # the revision, and the bytes freed by compaction (0 here)
-
-
-class Buckets(Protocol):
-    """Rows in etcd's layout; `BackupDatabase` reads them from a file."""
-
-    def rows(self, name: bytes, /) -> Iterable[tuple[bytes, bytes]]:
-        """The rows of a bucket, in order."""
-
-
-class _KeyspaceBuckets:
-    """The `Buckets` of a named keyspace in a cluster's file."""
-
-    def __init__(self, file: Buckets, keyspace_id: int) -> None:
-        self._file = file
-        self._history, rest = keyspace_buckets(keyspace_id)
-        self._rest = list(file.rows(rest))
-
-    def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
-        if name == b"key":
-            return self._file.rows(self._history)
-        return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]
 
 
 class EtcdImport:
@@ -121,7 +100,7 @@ class EtcdImport:
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         ids = self._catalog.get(CATALOG_IDS, b"")
         for keyspace_id in (int.from_bytes(ids[at : at + 8]) for at in range(0, len(ids), 8)):
-            part = EtcdImport(_KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
+            part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
             if part._catalog_entry().id != keyspace_id:
                 raise Damaged(f"keyspace {keyspace_id:x} has no catalog entry")
             part._import(0, (), Cursor())

@@ -50,6 +50,11 @@ class Accounts:
                 self._size_bytes += len(row) + len(value)
         self._users, self._roles = self._tables[USERS], self._tables[ROLES]
 
+    @property
+    def count(self) -> int:
+        """The number of users and roles."""
+        return len(self._users) + len(self._roles)
+
     # authorization
 
     def is_root(self, caller: bytes) -> bool:

@@ -13,6 +13,7 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.v2 import render
+from kvorum.node.apply.v2.children import Children
 from kvorum.node.apply.v2.rows import NAME_AT, NODES, Node, children_of, unpack_node
 from kvorum.node.links.v2 import RECURSIVE, Request
 
@@ -32,10 +33,19 @@ class Listing(SlicedRead):
     Unless it `is_sliced`, nothing may be written before its last step.
     """
 
-    def __init__(self, database: Database, head: bytes, request: Request, node: Node, *, is_sliced: bool) -> None:
+    def __init__(
+        self,
+        database: Database,
+        head: bytes,
+        request: Request,
+        node: Node,
+        *,
+        is_sliced: bool,
+        children: Children | None = None,
+    ) -> None:
         self._pieces = [head + b'{"action":"get","node":']
         self._size_bytes = 0
-        self._parts = _Walk(database, request, is_sliced).directory(request.path, node)
+        self._parts = _Walk(database, request, is_sliced, children).directory(request.path, node)
 
     @property
     def expected_bytes(self) -> int:
@@ -64,8 +74,10 @@ class _Walk:
     """Each iterator has a view of its own, so the levels of a sliced walk share one. Others use bounded iterators,
     which do not run into the tombstones of the next directory."""
 
-    def __init__(self, database: Database, request: Request, is_sliced: bool) -> None:
+    def __init__(self, database: Database, request: Request, is_sliced: bool, children: Children | None) -> None:
         self._database = database
+        self._children = None if is_sliced else children  # it follows later writes
+        self._starts = children.starts() if children and is_sliced else {}
         self._recursive = bool(request.flags & RECURSIVE)
         self._seeker = database.seeker() if is_sliced and self._recursive else None
         self._uncommitted = sorted(item for item in database.pending.items() if item[0].startswith(NODES))
@@ -76,15 +88,17 @@ class _Walk:
         """Yields at least once per node."""
         yield render.opening(path, node, self._now_ns)
         prefix = children_of(node.directory)
-        end = children_of(node.directory + 1)
-        first, after = (bisect_left(self._uncommitted, (row,)) for row in (prefix, end))
-        committed = self._database.committed(prefix, end) if self._seeker is None else self._seek(self._seeker, prefix)
+        if self._children is not None:
+            children = self._children.of(node.directory, self._scan)
+        else:
+            rows = self._scan(self._starts.get(prefix, prefix), children_of(node.directory + 1))
+            children = ((row, unpack_node(data)) for row, data in rows)
         separator = b',"nodes":['
-        for row, data in overlay(committed, self._uncommitted[first:after]):
+        for row, child in children:
             if row[NAME_AT] == _HIDDEN:
                 yield b""
                 continue
-            child_path, child = b"%b/%b" % (path, row[NAME_AT:]), unpack_node(data)
+            child_path = b"%b/%b" % (path, row[NAME_AT:])
             if child.directory and self._recursive:
                 yield separator
                 yield from self.directory(child_path, child)
@@ -93,10 +107,18 @@ class _Walk:
             separator = b","
         yield (b"]" if separator == b"," else b"") + render.closing(node)
 
-    def _seek(self, seeker: Seeker, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        seeker.seek(prefix)
+    def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        if start == end:
+            return iter(())
+        first, after = (bisect_left(self._uncommitted, (row,)) for row in (start, end))
+        seeker = self._seeker
+        committed = self._database.committed(start, end) if seeker is None else self._seek(seeker, start, end)
+        return overlay(committed, self._uncommitted[first:after])
+
+    def _seek(self, seeker: Seeker, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        seeker.seek(start)
         self._seeks = seeks = self._seeks + 1
-        while seeker.valid() and (row := seeker.key()).startswith(prefix):
+        while seeker.valid() and (row := seeker.key()) < end:
             yield row, seeker.value()
             if self._seeks != seeks:  # a subdirectory has moved the iterator
                 seeker.seek(row)

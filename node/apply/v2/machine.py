@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.errors import ApiError
+from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.alarms import Alarms
+from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.store import Store, V2Usage
 from kvorum.node.apply.outbox import Outbox, Reader
@@ -17,9 +18,16 @@ from kvorum.node.apply.v2.tree import NAMES, SWEEP_COST, Tree
 from kvorum.node.links import v2
 from kvorum.node.links.requests import V2_EVENTS_SEQUENCE
 from kvorum.node.links.v2 import RECURSIVE, REPLY, Action, HttpError, KeysError, Request
+from kvorum.pb.operator_pb2 import V2Summary
 
 SMALL_ROWS: Final = 1000
 """A listing of this size is served in one step."""
+
+COUNTED_NODES: Final = 2000
+COUNTED_BYTES: Final = 8 << 20
+"""A summary stops counting here, after a few milliseconds."""
+
+UNACKNOWLEDGED: Final = "kvorum: the keyspace stopped being active; the write may have been applied"
 
 _COUNTED: Final = {action: "sets" if name == b"set" else name.decode() for action, name in NAMES.items()}
 _GET: Final = int(Action.GET)
@@ -29,8 +37,9 @@ _REMOVALS: Final = (Action.DELETE, Action.COMPARE_AND_DELETE)
 class V2Machine:
     """The v2 part of the state machine. Bodies and replies are those of `node/links/v2.py`."""
 
-    def __init__(self, store: Store, alarms: Alarms) -> None:
+    def __init__(self, store: Store, alarms: Alarms, replica: Replica | None = None) -> None:
         self._store = store
+        self._replica = replica
         self._alarms = alarms
         self.tree = Tree(store.database)
         self._state = self.tree.state
@@ -46,28 +55,47 @@ class V2Machine:
         """The counters of /v2/stats/store. Those of reads are this generation's."""
         return self._gets | self._state.counts
 
-    def write(self, body: bytes, raft_index: int) -> bytes:
-        """Executes a logged request. Raises ApiError under an alarm."""
+    def summary(self) -> V2Summary:
+        """The number of nodes and accounts."""
+        summary = V2Summary(accounts=self.accounts.count, auth_enabled=self.accounts.enabled)
+        size_bytes = 0
+        for node in self.tree.nodes():
+            if summary.nodes == COUNTED_NODES or size_bytes > COUNTED_BYTES:
+                summary.more = True
+                break
+            summary.nodes += 1
+            size_bytes += len(node.value)
+        return summary
+
+    def write(self, body: bytes, raft_index: int, may_overwrite: bool = False) -> bytes:
+        """Executes a logged request. Raises ApiError under an alarm.
+
+        Fronts propose no write for a keyspace that is not active, but one may be in flight when it freezes. That write
+        is executed, as members of earlier releases and old logs require, but never acknowledged.
+        """
         request, caller = v2.unpack_request(body)
         self.tree.take_read_bytes()
         try:
-            status, json = self._write(request, caller)
+            status, json = self._write(request, caller, may_overwrite)
             reply = REPLY.pack(status, self._state.index, raft_index) + json
         except (KeysError, HttpError, Unverified) as error:
             status, reply = 0, self._failure(error, raft_index)
         self._store.database.pending[rows.STATE] = self._state.pack()
         self._usage.update(self._state.size_bytes, self.tree.window.size_bytes)
         self.cost_bytes = len(reply) + self.tree.take_read_bytes() if request.action in _COUNTED else SWEEP_COST
+        if self._rejection(request) and request.action in _COUNTED:
+            return self._failure(KeysError(v2.INTERNAL, UNACKNOWLEDGED), raft_index)
         if status and request.flags & v2.NO_VALUE and request.action not in _REMOVALS:
             return reply[: REPLY.size] + b'{"action":"%b"}\n' % NAMES[request.action]
         return reply
 
-    def _write(self, request: Request, caller: bytes) -> tuple[int, bytes]:
+    def _write(self, request: Request, caller: bytes, may_overwrite: bool) -> tuple[int, bytes]:
         action = request.action
         if action in _COUNTED:
             self._authorize(request, caller, WRITE)
             is_refresh = request.flags & v2.REFRESH and action not in (Action.CREATE, Action.CREATE_IN_ORDER)
-            self._check_alarms(grows=action not in _REMOVALS and not is_refresh)
+            may_grow = action not in _REMOVALS and not is_refresh
+            self._check_alarms(grows=may_grow and (not may_overwrite or self.tree.grows(request)))
             try:
                 status, json = self.tree.write(request)
             except KeysError:
@@ -91,6 +119,8 @@ class V2Machine:
     ) -> bytes | Callable[[], bytes | SlicedRead]:
         """The reply, or for a long listing a function that starts it."""
         request, caller = v2.unpack_request(body)
+        if (rejection := self._rejection(request)) and request.action in (_GET, Action.WATCH):
+            raise ApiError(rejection)
         try:
             if request.action == _GET:
                 reply = self._get(request, caller, raft_index, is_sliced=False)
@@ -118,7 +148,7 @@ class V2Machine:
         head = REPLY.pack(200, self._state.index, raft_index)
         if not node.directory:
             return b'%b{"action":"get","node":%b}\n' % (head, render.whole(request.path, node, request.now_ns))
-        return Listing(self._store.database, head, request, node, is_sliced=is_sliced)
+        return Listing(self._store.database, head, request, node, is_sliced=is_sliced, children=self.tree.children)
 
     def _get_again(self, request: Request, caller: bytes, raft_index: int) -> bytes | SlicedRead:
         """The tree and the permissions may have changed while the listing was queued."""
@@ -141,6 +171,10 @@ class V2Machine:
         return v2.pack_request(Request(Action.SWEEP, now_ns=now_ns), v2.MEMBER) if is_due else None
 
     # checks
+
+    def _rejection(self, request: Request) -> Status | None:
+        """Another cluster may serve the same keys, unless the default keyspace is active."""
+        return None if self._replica is None or request.flags & v2.ANY_STATE else self._replica.rejection
 
     def _authorize(self, request: Request, caller: bytes, access: str) -> None:
         if self.accounts.enabled:

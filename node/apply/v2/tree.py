@@ -10,6 +10,7 @@ from typing import Final
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.v2 import render, rows
+from kvorum.node.apply.v2.children import Children
 from kvorum.node.apply.v2.rows import DEADLINES, GARBAGE, NAME_AT, NODES, ROOT, Node, State, children_of, unpack_node
 from kvorum.node.apply.v2.window import Window
 from kvorum.node.links import v2
@@ -49,6 +50,7 @@ class Tree:
         self.state = State.unpack(database.get(rows.STATE))
         self.window = Window(database, self.state)
         self._cache: dict[bytes, Node] = {}  # by row
+        self.children = Children(self._existing)
         self._read_bytes = 0
         self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
 
@@ -89,6 +91,20 @@ class Tree:
         self._remember(row, node)
         return node
 
+    def _existing(self, row: bytes) -> Node:
+        if (node := self._cache.get(row) or self._load(row)) is None:
+            raise self._database.missing(row)
+        return node
+
+    def nodes(self) -> Iterator[Node]:
+        """All nodes but the root. The iterator is invalid after a write."""
+        directories = [ROOT.directory]
+        while directories:
+            for _, node in self.children.of(directories.pop(), self._database.scan):
+                yield node
+                if node.directory:
+                    directories.append(node.directory)
+
     def _remember(self, row: bytes, node: Node) -> None:
         if len(row) + len(node.value) <= CACHED_NODE_BYTES:
             if len(self._cache) >= CACHED_NODES:
@@ -101,6 +117,17 @@ class Tree:
         return size_bytes
 
     # requests
+
+    def grows(self, request: Request) -> bool:
+        """Whether a request that sets a node could make the tree larger."""
+        if request.action == _CREATE_IN_ORDER:
+            return True
+        try:
+            row, old = self.find(request.path)
+        except KeysError:
+            return request.action in (Action.SET, Action.CREATE)
+        new = old._replace(deadline_ns=request.deadline_ns, path_bytes=len(request.path), value=request.value)
+        return request.action != Action.CREATE and rows.size_of(row, new) > rows.size_of(row, old)
 
     def write(self, request: Request) -> tuple[int, bytes]:
         """The HTTP status and body. Raises KeysError."""
@@ -117,7 +144,7 @@ class Tree:
         if old.directory and not request.flags & RECURSIVE:
             if not request.flags & DIR:
                 raise KeysError(v2.NOT_A_FILE, request.path)
-            if next(self._database.scan(children_of(old.directory), children_of(old.directory + 1)), None):
+            if next(self.children.of(old.directory, self._database.scan), None):
                 raise KeysError(v2.NOT_EMPTY, request.path)
         return 200, self._remove(NAMES[action], request.path, row, old, request.now_ns)
 
@@ -181,6 +208,7 @@ class Tree:
     def _put_rows(self, row: bytes, node: Node, path: bytes) -> None:
         self._database.pending[row] = rows.pack_node(node)
         self._remember(row, node)
+        self.children.add(row)
         self.state.size_bytes += rows.size_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = path
@@ -189,6 +217,7 @@ class Tree:
     def _delete_rows(self, row: bytes, node: Node) -> None:
         self._database.pending[row] = None
         self._cache.pop(row, None)
+        self.children.remove(row)
         self.state.size_bytes -= rows.size_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = None

@@ -10,11 +10,12 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from kvorum import errors
-from kvorum.errors import Status
+from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
+from kvorum.node.front.auth.tokens import look_up
 from kvorum.node.front.member import Member
 from kvorum.node.links import v2
-from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, Op
+from kvorum.node.links.requests import ACCESS, DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, REJECTIONS, Op
 from kvorum.node.links.v2 import REPLY, Action, KeysError, Request, pack_request
 from kvorum.wire.exchange import Exchange
 from kvorum.wire.routes import RequestContext
@@ -28,6 +29,7 @@ MAX_UNVERIFIED_BYTES: Final = 64 << 20
 _FIRST_READ: Final = int(Action.GET)
 _V2_WRITE: Final = int(Op.V2_WRITE)
 _V2_READ: Final = int(Op.V2_READ)
+_OVERWRITES: Final = (Action.SET, Action.CREATE, Action.UPDATE, Action.COMPARE_AND_SWAP)
 
 
 class Credentials(NamedTuple):
@@ -79,7 +81,10 @@ class V2Calls:
         sink, body = _Call(self, request, credentials, done, quorum), pack_request(request, credentials.caller)
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._arrival.has_more = True
-        if request.action < _FIRST_READ:
+        if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
+            # This member may not have applied a promotion yet.
+            look_up(self.member.calls, Op.ACCESS, b"", LINEARIZABLE, sink.on_access)
+        elif request.action < _FIRST_READ:
             self.member.calls.propose(sink, 0, _V2_WRITE, body)
         else:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
@@ -97,7 +102,7 @@ class V2Calls:
 class _Call:
     """The Sink of one attempt."""
 
-    __slots__ = ("_calls", "_credentials", "_done", "_quorum", "_request")
+    __slots__ = ("_calls", "_credentials", "_done", "_is_overwrite", "_quorum", "_request")
 
     def __init__(self, calls: V2Calls, request: Request, credentials: Credentials, done: Done, quorum: bool) -> None:
         self._calls = calls
@@ -105,6 +110,18 @@ class _Call:
         self._credentials = credentials
         self._done = done
         self._quorum = quorum
+        self._is_overwrite = False
+
+    def on_access(self, access: bytes | Status) -> None:
+        """Proposes the write if the default keyspace is active."""
+        status = access if isinstance(access, Status) else REJECTIONS.get(ACCESS.unpack(access)[1])
+        if status is None:
+            self._propose(Op.V2_WRITE)
+        else:
+            self.fail(0, *status)
+
+    def _propose(self, op: Op) -> None:
+        self._calls.member.calls.propose(self, 0, op, pack_request(self._request, self._credentials.caller))
 
     def reply(self, _token: int, message: bytes) -> None:
         status, index, raft_index = REPLY.unpack_from(message)
@@ -117,7 +134,14 @@ class _Call:
             self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
             self._calls.passwords.check(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
 
-    def fail(self, _token: int, _code: int, text: str) -> None:
+    def fail(self, _token: int, code: int, text: str) -> None:
+        if (code, text) == errors.NO_SPACE and not self._is_overwrite and self._request.action in _OVERWRITES:
+            # Only now, so that a log without NOSPACE stays readable for earlier releases.
+            self._is_overwrite = True
+            self._propose(Op.V2_OVERWRITE)
+            return
+        if self._is_overwrite and code == Code.FAILED_PRECONDITION:  # a member lacks the capability
+            text = f"{errors.NO_SPACE.message}; {text}"
         self._done(*failure(KeysError(v2.INTERNAL, text)))
 
     def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 from urllib.parse import quote
 
-from kvorum.limits import V2_FORM_FACTOR
+from kvorum.limits import V2_ANY_STATE_HEADER, V2_FORM_FACTOR
 from kvorum.net.http_paths import MOVED_PERMANENTLY, redirect
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -32,6 +32,7 @@ MEMBERS: Final = b"/v2/members"
 MACHINES: Final = b"/v2/machines"
 STATS: Final = b"/v2/stats/"
 INDEX: Final = b"/v2/kvorum/index"
+ANY_STATE: Final = V2_ANY_STATE_HEADER.lower().encode()
 
 FORM: Final = "application/x-www-form-urlencoded"
 
@@ -107,6 +108,8 @@ class V2Routes:
     def _keys(self, http: Request, key: bytes, form: forms.Form) -> None:
         request, options = forms.keys_request(http.method, key, form, self._now_ns(), self._max_value_bytes)
         credentials = self._calls.credentials(http.exchange)
+        if http.header(ANY_STATE) == "true":
+            request = request._replace(flags=request.flags | v2.ANY_STATE)
         if request.action == Action.WATCH:
             self.watches.open(http, request, credentials, stream=options == forms.STREAM)
         else:

@@ -64,13 +64,17 @@ class Watches:
             if not watched.watches:
                 del self._paths[watch.path]
 
+    def resume_all(self) -> None:
+        """Has apply check every waiting watch again: it sends missed events, or ends a watch that it rejects."""
+        for watch in [watch for watched in self._paths.values() for watch in watched.watches]:
+            watch.resume()
+
     def on_event(self, event: bytes) -> None:
         """Takes an EVENT from apply."""
         if not self._paths:
             return
         if not event:
-            for watch in [watch for watched in self._paths.values() for watch in watched.watches]:
-                watch.resume()
+            self.resume_all()
             return
         index, flags, path, json = _unpack(event)
         reached: list[_Watch] = []

@@ -2,7 +2,8 @@
 
 import json
 import random
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 
@@ -19,6 +20,7 @@ from kvorum.node.links import v2
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.links.v2 import DIR, RECURSIVE, REFRESH, SECOND_NS, Action, KeysError, Request
+from kvorum.pb.operator_pb2 import ChangeRequest, DescribeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmRequest, PutRequest
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, frame, normal
 from tests.node.apply.test_keyspaces import Member
@@ -329,3 +331,60 @@ def test_responses_far_larger_than_their_data_are_limited(member, monkeypatch):
         member.call(Action.SET, b"/%b/%d" % (b"d" * 800, number))
     assert "get each user by name" in member.call(Action.GET_AUTH, b"users")[1]["message"]
     assert "list it in parts" in member.call(Action.GET, flags=RECURSIVE).message
+
+
+def test_write_logged_after_a_freeze_is_executed_as_before_but_not_acknowledged(member):
+    for version, fields in enumerate(({"new_id": 1, "lineage": 1}, {"id": 1, "attempt": {"id": 1}})):
+        member.write(b"", ChangeRequest(action="FREEZE" if version else "LINK", version=version, **fields))
+    status, body = member.call(Action.CREATE, b"/lock", value=b"late")
+    assert status == 500 and "may have been applied" in body["cause"]
+    assert member.call(Action.GET, b"/lock") == errors.IS_FROZEN
+    assert member.call(Action.GET, b"/lock", flags=v2.ANY_STATE)[1]["node"]["value"] == "late"
+
+
+def test_summary_counts_hidden_nodes_up_to_a_limit_and_no_removed_ones(member, monkeypatch):
+    def summary():
+        found = Description.FromString(member.read(b"", Op.DESCRIBE, DescribeRequest(v2=True))).v2
+        return found.nodes, found.more
+
+    assert summary() == (0, False)
+    for path in (b"/_hidden/k", b"/removed/k", b"/k"):
+        member.call(Action.SET, path)
+    member.call(Action.DELETE, b"/removed", flags=RECURSIVE)
+    assert summary() == (3, False)
+    monkeypatch.setattr("kvorum.node.apply.v2.machine.COUNTED_NODES", 2)
+    assert summary() == (2, True)
+
+
+@pytest.mark.parametrize("stuck", [0, 3])
+def test_listing_a_queue_scans_no_deleted_rows(member, monkeypatch, stuck):
+    scanned, deleted, committed = [], [], Database.committed
+    monkeypatch.setattr(Database, "committed", lambda self, *span: scanned.append(span) or committed(self, *span))
+    for number in range(50):
+        job = member.call(Action.CREATE_IN_ORDER, b"/queue")[1]["node"]["key"].encode()
+        scanned.clear()
+        assert len(member.keys()) == 2 + min(number, stuck)
+        assert not [row for row in deleted for start, end in scanned if start <= row < end]
+        if number >= stuck:
+            deleted.append(member.machine.v2.tree.row_of(job))
+            member.call(Action.DELETE, job)
+
+
+@pytest.mark.parametrize("max_bytes", [3000, 1 << 20])
+def test_remembered_children_never_change_a_listing(tree, monkeypatch, max_bytes):
+    monkeypatch.setattr("kvorum.node.apply.v2.children.HEAD_ROWS", 4)
+    monkeypatch.setattr("kvorum.node.apply.v2.children.MAX_BYTES", max_bytes)
+    rng, database = random.Random(1), tree._database
+    for _ in range(1500):
+        path = b"/%d/%d" % (rng.randrange(3), rng.randrange(12))
+        action = rng.choice([Action.SET, Action.DELETE])
+        with suppress(KeysError):
+            tree.write(Request(action, path[:2], RECURSIVE) if rng.random() < 0.03 else Request(action, path))
+        if rng.random() < 0.2:
+            tree.sweep(0)
+            database.commit(database.position)
+        if rng.random() < 0.3:
+            listed = partial(Listing, database, b"", Request(Action.GET, flags=RECURSIVE), rows.ROOT)
+            expected = listed(is_sliced=False).step(1000)
+            listed(is_sliced=False, children=tree.children).step(rng.randrange(30))  # an abandoned one
+            assert listed(is_sliced=rng.random() < 0.7, children=tree.children).step(1000) == expected
