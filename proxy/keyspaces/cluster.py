@@ -38,6 +38,8 @@ _LOGIN_ERRORS: Final = (Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT, Code.PERMIS
 class _ClusterUpstream(Upstream):
     """One keyspace's rejection says nothing about the endpoint."""
 
+    serves_any_keyspace = True
+
     def try_again(self, ticket: PendingCall, text: str = "") -> bool:
         return text not in NOT_ACTIVE and super().try_again(ticket, text)
 

@@ -5,7 +5,7 @@ their streams.
 """
 
 from collections.abc import Callable, Sequence
-from enum import Enum
+from enum import Enum, IntEnum
 from typing import Final, NamedTuple
 
 from kvorum.runtime.platforms import unix_family
@@ -20,6 +20,19 @@ class Health(Enum):
     SICK = "sick"
     """It can be reached, but does not serve: it has no leader, or is too slow."""
     DOWN = "down"
+
+
+class Service(IntEnum):
+    """What a probe has shown an endpoint to serve, from least to most."""
+
+    NONE = 0
+    """It does not respond, or is a learner."""
+    INACTIVE_WITHOUT_QUORUM = 1
+    INACTIVE = 2
+    """Its keyspace is a replica, frozen or retired. It serves calls that concern the cluster or other keyspaces."""
+    WITHOUT_QUORUM = 3
+    """Serializable reads."""
+    FULL = 4
 
 
 class Endpoint(NamedTuple):
@@ -78,6 +91,8 @@ class Endpoints:
         self._choose = choose
         self._health: dict[Endpoint, Health] = dict.fromkeys(endpoints, Health.UNKNOWN)
         self._failed_in_turn: dict[Endpoint, int] = {}
+        self._service: dict[Endpoint, Service] = {}
+        """Of the sick endpoints that have been probed."""
         self._failures = 0
         self.current = choose(list(self._health))
 
@@ -98,6 +113,7 @@ class Endpoints:
         if endpoint not in self._health:
             return False
         self._health[endpoint] = Health.UP
+        self._service.pop(endpoint, None)
         if self._health[self.current] in (Health.SICK, Health.DOWN):
             return self._move()
         return False
@@ -109,20 +125,40 @@ class Endpoints:
             self._health[endpoint] = Health.SICK
         return False
 
+    def on_degraded(self, endpoint: Endpoint, service: Service) -> bool:
+        """The endpoint failed a probe. While no endpoint passes, the client uses the one that serves most."""
+        if endpoint not in self._health or (self._health[endpoint] is Health.DOWN and service is Service.NONE):
+            return False
+        self._health[endpoint], self._service[endpoint] = Health.SICK, service
+        own, best = self._service.get(self.current), max(self._service.values())
+        if own is None or own == best or {Health.UP, Health.UNKNOWN}.intersection(self._health.values()):
+            return False
+        # Older results may predate an election, so only a new one displaces an endpoint that still responds.
+        return (own is Service.NONE or service is best) and self._move()
+
     def on_down(self, endpoint: Endpoint) -> bool:
         """It could not be reached, or its connection was lost."""
         if endpoint not in self._health:
             return False
         self._health[endpoint] = Health.DOWN
+        self._service.pop(endpoint, None)
         self._failures += 1
         self._failed_in_turn[endpoint] = self._failures
         return endpoint == self.current and self._move()
+
+    def use(self, endpoint: Endpoint) -> bool:
+        """Makes a known endpoint the current one."""
+        if endpoint == self.current or endpoint not in self._health:
+            return False
+        self.current = endpoint
+        return True
 
     def replace(self, endpoints: Sequence[Endpoint]) -> bool:
         """The cluster has these endpoints now; what is known of those that stay is kept."""
         assert endpoints
         self._health = {endpoint: self._health.get(endpoint, Health.UNKNOWN) for endpoint in endpoints}
         self._failed_in_turn = {one: turn for one, turn in self._failed_in_turn.items() if one in self._health}
+        self._service = {one: service for one, service in self._service.items() if one in self._health}
         return self.current not in self._health and self._move()
 
     def _move(self) -> bool:
@@ -131,7 +167,8 @@ class Endpoints:
         for wanted in (Health.UP, Health.UNKNOWN, Health.SICK):
             found = [endpoint for endpoint, health in self._health.items() if health is wanted]
             if found:
-                self.current = self._choose(found)
+                best = max(self._service.get(one, Service.NONE) for one in found)
+                self.current = self._choose([one for one in found if self._service.get(one, Service.NONE) is best])
                 return self.current != before
         self.current = min(self._health, key=lambda endpoint: self._failed_in_turn[endpoint])
         return self.current != before

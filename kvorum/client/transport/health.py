@@ -1,18 +1,21 @@
 """Health checks of a transport's endpoints: periodic probes, and detection of a hung or partitioned member.
 
-A probe is a linearizable read of one key, which only a member that has a leader and keeps up serves in time. The
-failure detector sends none while responses arrive. When calls are in flight without any response for a while, it probes
-all endpoints, and fails over if the current one does not respond but another does.
+A probe is a linearizable read of one key, which only a member that has a leader and keeps up serves in time, and a
+serializable one, which ranks the members that fail the first. The failure detector sends none while responses arrive.
+When calls are in flight without any response for a while, it probes all endpoints, and fails over if another serves
+more than the current one.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
-from kvorum.client.transport.endpoints import Endpoint
+from kvorum.client.exceptions import NOT_ACTIVE
+from kvorum.client.transport.endpoints import Endpoint, Service
 from kvorum.errors import Code
 from kvorum.methods import RANGE
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -24,6 +27,7 @@ INTERVAL_S: Final = 2.0
 TIMEOUT_S: Final = 4.0
 
 REQUEST: Final = RangeRequest(key=b"health", limit=1, keys_only=True).SerializeToString()
+_SERIALIZABLE: Final = REQUEST + RangeRequest(serializable=True).SerializeToString()
 
 _SILENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED)
 
@@ -34,6 +38,37 @@ def serves(code: int, text: str) -> bool:
     if text == errors.LEADER_CHANGED.message:
         return True
     return code not in _SILENT and text != errors.NOT_SUPPORTED_FOR_LEARNER.message
+
+
+def probe(upstream: Upstream, endpoint: Endpoint, timeout_s: float, done: Callable[[Service], None]) -> None:
+    """Find out what an endpoint serves. `done` is called once, never within this call."""
+    results: list[Service] = []
+    is_done = False
+
+    def on_result(service: Service, *, is_final: bool = False) -> None:
+        nonlocal is_done
+        results.append(service)
+        if not is_done and (is_final or len(results) == 2):
+            is_done = True
+            done(service if is_final else max(results))
+
+    def on_linearizable(code: int, text: str, _message: bytes) -> None:
+        if serves(code, text) or (text in NOT_ACTIVE and upstream.serves_any_keyspace):
+            on_result(Service.FULL, is_final=True)
+        elif text in NOT_ACTIVE:  # a member checks the state after it has reached a quorum
+            on_result(Service.INACTIVE, is_final=True)
+        else:
+            on_result(Service.NONE, is_final=text == errors.NOT_SUPPORTED_FOR_LEARNER.message)
+
+    def on_serializable(code: int, text: str, _message: bytes) -> None:
+        if text in NOT_ACTIVE:
+            on_result(Service.INACTIVE_WITHOUT_QUORUM)
+        else:
+            on_result(Service.WITHOUT_QUORUM if serves(code, text) else Service.NONE)
+
+    channel = upstream.channel(endpoint)
+    channel.call(RANGE, REQUEST, on_linearizable, None, timeout_s)
+    channel.call(RANGE, _SERIALIZABLE, on_serializable, None, timeout_s)
 
 
 class HealthProber:
@@ -59,12 +94,12 @@ class HealthProber:
         for endpoint in endpoints:
             if endpoint not in self._asked:
                 self._asked.add(endpoint)
-                upstream.channel(endpoint).call(RANGE, REQUEST, partial(self._answered, endpoint), None, TIMEOUT_S)
+                probe(upstream, endpoint, TIMEOUT_S, partial(self._answered, endpoint))
 
-    def _answered(self, endpoint: Endpoint, code: int, text: str, message: bytes) -> None:
+    def _answered(self, endpoint: Endpoint, service: Service) -> None:
         self._asked.discard(endpoint)
         if self._timer is not None:
-            self._upstream.on_probe(endpoint, serves(code, text))
+            self._upstream.on_service(endpoint, service)
 
 
 SILENCE_S: Final = 1.0
@@ -90,7 +125,7 @@ class FailureDetector:
         self.timer: asyncio.TimerHandle | None = None
         """Of the next check."""
         self._asked: set[Endpoint] = set()
-        self._serving: dict[Endpoint, bool] = {}
+        self._serving: dict[Endpoint, Service] = {}
         self._closed = False
 
     def __enter__(self) -> None:
@@ -132,13 +167,13 @@ class FailureDetector:
         self._serving = {}
         self._asked = set(self._upstream.endpoints.all)
         for endpoint in self._upstream.endpoints.all:
-            self._upstream.channel(endpoint).call(RANGE, REQUEST, partial(self._told, endpoint), None, ANSWER_S)
+            probe(self._upstream, endpoint, ANSWER_S, partial(self._told, endpoint))
 
-    def _told(self, endpoint: Endpoint, code: int, text: str, _message: bytes) -> None:
+    def _told(self, endpoint: Endpoint, service: Service) -> None:
         self._asked.discard(endpoint)
-        self._serving[endpoint] = serves(code, text)
+        self._serving[endpoint] = service
         if self._asked or self._closed:
             return
         # Unresponsive endpoints first: only then does a healthy one replace the current one.
         for one, serving in sorted(self._serving.items(), key=lambda item: item[1]):
-            self._upstream.on_probe(one, serving)
+            self._upstream.on_service(one, serving)

@@ -114,7 +114,7 @@ class ActiveSearch:
 
     def _probe(self, endpoint: Endpoint, done: Callable[[bool], None]) -> None:
         def answered(code: int, text: str, _message: bytes) -> None:
-            serving = serves(code, text)
+            serving = serves(code, text) or (text in NOT_ACTIVE and self._upstream.serves_any_keyspace)
             if serving:
                 self.inactive.discard(endpoint)
             elif text in NOT_ACTIVE:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.client.exceptions import NOT_ACTIVE
-from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health
+from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health, Service
 from kvorum.client.transport.replies import unreadable
 from kvorum.client.transport.standby import ActiveSearch
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
@@ -162,6 +162,9 @@ class UpstreamStream(ClientStream):
 class Upstream:
     """Calls to the cluster. Metadata is given as `encode` makes it."""
 
+    serves_any_keyspace = False
+    """Whether the state of the default keyspace is irrelevant to the choice of an endpoint."""
+
     def __init__(
         self,
         endpoints: Endpoints,
@@ -293,14 +296,18 @@ class Upstream:
 
     def on_probe(self, endpoint: Endpoint, ok: bool) -> None:
         """A probe of an endpoint has ended."""
+        self.on_service(endpoint, Service.FULL if ok else Service.NONE)
+
+    def on_service(self, endpoint: Endpoint, service: Service) -> None:
+        """A probe has shown what an endpoint serves."""
         if self._closed:
             return
-        before = self.endpoints.current
+        before, ok = self.endpoints.current, service is Service.FULL
         if ok:
             self.search.inactive.discard(endpoint)
-        if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_sick(endpoint):
+        if self.endpoints.on_up(endpoint) if ok else self.endpoints.on_degraded(endpoint, service):
             self._moved()
-            if before in self.search.inactive:
+            if ok and before in self.search.inactive:
                 self.search.leave(before)
             else:
                 # Its calls and streams would hang, so they restart at the new endpoint.
@@ -309,6 +316,11 @@ class Upstream:
     def avoid(self, endpoint: Endpoint) -> None:
         """Send new calls to another endpoint, if there is one. Calls in flight continue."""
         if not self._closed and self.endpoints.on_down(endpoint):
+            self._moved()
+
+    def prefer(self, endpoint: Endpoint) -> None:
+        """Send new calls to this endpoint. Calls in flight continue."""
+        if not self._closed and self.endpoints.use(endpoint):
             self._moved()
 
     def trouble(self, endpoint: Endpoint) -> str:
