@@ -6,9 +6,14 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.proxy.tenants.shared_usage import Column
+from kvorum.timers import CallLater
 
 _SECOND_NS: Final = 10**9
 _NEVER_NS: Final = (1 << 63) - 1
+
+_MIN_PAUSE_S: Final = 0.005
+_MAX_PAUSE_S: Final = 1.0
+"""Bounds on a Pacer's timer. The upper one lets a raised limit take effect."""
 
 
 class TokenBucket:
@@ -60,11 +65,11 @@ class ByteRate:
     def __init__(self, paid_at: Column, now: Callable[[], float]) -> None:
         self._paid_at = paid_at
         self._now = now
-        self.limit: int | None = None
+        self.limit: float | None = None
         self.total_bytes = 0
         """Charged by this worker."""
 
-    def set_limit(self, limit: int | None) -> None:
+    def set_limit(self, limit: float | None) -> None:
         """A new limit starts without debt."""
         if limit != self.limit:
             self.limit = limit
@@ -78,4 +83,40 @@ class ByteRate:
         self.total_bytes += size_bytes
         if self.limit is not None:
             start = max(self._paid_at.greatest(), int(self._now() * _SECOND_NS))
-            self._paid_at.set(min(start + size_bytes * _SECOND_NS // self.limit, _NEVER_NS))
+            self._paid_at.set(min(start + int(size_bytes * _SECOND_NS // self.limit), _NEVER_NS))
+
+
+class Pacer:
+    """A request rate that delays instead of rejecting. Waiting clients get one request each, round-robin."""
+
+    def __init__(self, paid_at: Column, now: Callable[[], float]) -> None:
+        self._rate = ByteRate(paid_at, now)
+        self.set_limit = self._rate.set_limit
+        self._waiting: dict[object, Callable[[], None]] = {}
+        self._has_timer = False
+
+    def take(self, client: object, resume: Callable[[], None], call_later: CallLater) -> bool:
+        """Whether the request may run now. Otherwise `resume` is called when it may."""
+        if not self._waiting and not self._rate.is_exceeded:
+            self._rate.charge(1)
+            return True
+        self._waiting[client] = resume
+        self._arm(call_later)
+        return False
+
+    def leave(self, client: object) -> None:
+        """Drops the client's waiting request, if any."""
+        self._waiting.pop(client, None)
+
+    def _arm(self, call_later: CallLater) -> None:
+        if self._waiting and not self._has_timer:
+            self._has_timer = True
+            pause_s = 1 / self._rate.limit if self._rate.limit else 0
+            call_later(min(max(pause_s, _MIN_PAUSE_S), _MAX_PAUSE_S), lambda: self._release(call_later))
+
+    def _release(self, call_later: CallLater) -> None:
+        while self._waiting and not self._rate.is_exceeded:
+            self._rate.charge(1)
+            self._waiting.pop(next(iter(self._waiting)))()
+        self._has_timer = False
+        self._arm(call_later)

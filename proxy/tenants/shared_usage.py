@@ -29,6 +29,7 @@ class Field(IntEnum):
     LEASE_REJECTIONS = 3
     WRITES_PAID_AT = 4
     READS_PAID_AT = 5
+    CREATES_PAID_AT = 6
 
 
 class Column:

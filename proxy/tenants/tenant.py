@@ -32,7 +32,7 @@ from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import OUTWARDS, AdmissionPending, ResponseFilter, Retry
 from kvorum.proxy.tenants.leases import TenantLeases
 from kvorum.proxy.tenants.namespaces_file import LIMIT_NAMES, TenantEntry
-from kvorum.proxy.tenants.rate import ByteRate, TokenBucket
+from kvorum.proxy.tenants.rate import ByteRate, Pacer, TokenBucket
 from kvorum.proxy.tenants.shared_usage import Field, LocalRow, UsageRow
 from kvorum.proxy.tenants.usage import SURELY_NOT_MADE, Growth, Usage
 
@@ -162,6 +162,8 @@ class Tenant:
         self._bucket: TokenBucket | None = None
         self.written = ByteRate(self._share.column(Field.WRITES_PAID_AT), now)
         self.read = ByteRate(self._share.column(Field.READS_PAID_AT), now)
+        self.creates = Pacer(self._share.column(Field.CREATES_PAID_AT), now)
+        """New watches have an allowance of their own: after a reconnect, they would use up that of all calls."""
         self.leases = TenantLeases(self._share, now)
         self.watches = 0
         """Open now, in this worker."""
@@ -184,6 +186,7 @@ class Tenant:
         self.written.set_limit(entry.limits.write_bytes_per_second)
         self.read.set_limit(entry.limits.read_bytes_per_second)
         rate = entry.limits.requests_per_second
+        self.creates.set_limit(rate)
         if rate is None:
             self._bucket = None
         elif self._bucket is None:
@@ -286,9 +289,9 @@ class Tenant:
         if path not in (ALLOWED_IN_KEYSPACE if self.keyspace else ALLOWED):
             text = f'tenant "{self.name}" may not call {path}: it concerns the whole cluster'
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
-        self.take_token()
+        self.take_token(path)
 
-    def take_token(self) -> None:
+    def take_token(self, path: str = "") -> None:
         """Charges one request to the rate limit. Raises ApiError if it is exceeded."""
         bucket = self._bucket
         if bucket is None:
@@ -298,18 +301,21 @@ class Tenant:
         if others:
             bucket.spend(others)
         if not bucket.take(self._now()):
-            raise self._over("requests_per_second", f"{bucket.rate:g}")
+            # Clients log in before they reopen a stream, and give up its watches unless the error is UNAVAILABLE.
+            code = Code.UNAVAILABLE if path == paths.AUTHENTICATE else Code.RESOURCE_EXHAUSTED
+            raise self._over("requests_per_second", f"{bucket.rate:g}", code)
         share.add_request()
 
-    def _over(self, limit: str, most: object) -> ApiError:
+    def _over(self, limit: str, most: object, code: Code = Code.RESOURCE_EXHAUSTED) -> ApiError:
         self.refused[limit] += 1
         text = f'tenant "{self.name}" is over its limit: {limit} is {most}'
-        return ApiError(Status(Code.RESOURCE_EXHAUSTED, text))
+        return ApiError(Status(code, text))
 
     # Watches.
 
     def open_watch(self) -> None:
         """Counts a new watch. Raises ApiError at the limit."""
+        self.requests += 1
         most = self.limits.watches
         if most is not None and self._share.watches >= most:
             raise self._over("watches", most)

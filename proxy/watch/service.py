@@ -64,6 +64,8 @@ class WatchService:
         session = self._sessions.get(caller.metadata)
         if session is None:
             session = self._sessions[caller.metadata] = WatchSession(self.shared, caller.metadata)
+            if "true" in head.metadata.get("hasleader", ()):
+                session.require_leader()
         stream = WatchStream(self, session, wire, self._namespace(caller.prefix), caller.tenant)
         session.streams[stream] = None
         return stream

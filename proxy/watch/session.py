@@ -173,6 +173,7 @@ class WatchSession:
         self._answers_progress: bool | None = None
         """Whether the member orders progress responses after events; None if not known yet."""
         self._learning = False
+        self._needs_leader = False
 
     # Client streams.
 
@@ -184,6 +185,11 @@ class WatchSession:
         group.users += 1
         group.hold()
         return group
+
+    def require_leader(self) -> None:
+        """Keeps the live stream open even without watches, because its end reports the loss of the leader (PX17)."""
+        self._needs_leader = True
+        self._reopen(self._live)
 
     def ask(self, ask: QueuedRequest) -> None:
         """Queues a request."""
@@ -441,7 +447,7 @@ class WatchSession:
         self._end_streams(*LOGIN_NEEDED)
 
     def _reopen(self, line: UpstreamWatchStream) -> None:
-        if line.watches and not line.is_open:
+        if (line.watches or (self._needs_leader and line is self._live)) and not line.is_open:
             line.open()
             if line is self._behind or self._waiting:
                 self._ask_progress_soon()
@@ -490,8 +496,8 @@ class WatchSession:
         line.create(watch)
         if not line.is_open and f"line {id(line)}" not in self._timers:
             line.open()
-            if "refresh" not in self._timers:
-                self._later("refresh", REFRESH_S, self._refresh)
+        if "refresh" not in self._timers:
+            self._later("refresh", REFRESH_S, self._refresh)
         return watch
 
     def close_upstream(self, watch: UpstreamWatch) -> None:

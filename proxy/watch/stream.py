@@ -8,7 +8,6 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import ApiError, Status
-from kvorum.methods import WATCH
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
@@ -44,6 +43,7 @@ class WatchStream:
 
     __slots__ = (
         "__weakref__",
+        "_delayed",
         "_last_start",
         "_next_id",
         "_parked",
@@ -86,6 +86,8 @@ class WatchStream:
         self._next_id = 0
         self._pending = 0
         self._pending_bytes = 0
+        self._delayed: list[bytes] = []
+        """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
         self._reading = True
         self._progress_owed = False
 
@@ -93,6 +95,19 @@ class WatchStream:
 
     def on_message(self, message: bytes) -> None:
         """Handles a WatchRequest. An empty one is ignored (W19)."""
+        if self._delayed:
+            self._delayed.append(message)
+        else:
+            self._handle(message, is_paced=False)
+
+    def _resume_delayed(self) -> None:
+        delayed, self._delayed = self._delayed, []
+        self._handle(delayed[0], is_paced=True)
+        for message in delayed[1:]:
+            self.on_message(message)
+        self._read_on()
+
+    def _handle(self, message: bytes, *, is_paced: bool) -> None:
         if self.ended:
             return
         try:
@@ -102,7 +117,11 @@ class WatchStream:
             return
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
-            self._create(request.create_request, len(message))
+            tenant, call_later = self._tenant, self._service.shared.call_later
+            if is_paced or tenant is None or tenant.creates.take(self, self._resume_delayed, call_later):
+                self._create(request.create_request, len(message))
+            else:  # clients treat a rejected create as final
+                self._delayed.append(message)
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id, len(message))
         elif kind == "progress_request":
@@ -181,7 +200,6 @@ class WatchStream:
         tenant = self._tenant
         if tenant is not None:
             try:
-                tenant.count_request(WATCH)
                 tenant.open_watch()
             except ApiError as error:
                 return refusal_text(*error.status)
@@ -235,7 +253,8 @@ class WatchStream:
         self._session.ask(ask)
 
     def _is_full(self) -> bool:
-        return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self.wire.writable
+        is_at_limit = self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES
+        return is_at_limit or bool(self._delayed) or not self.wire.writable
 
     def settle(self, size_bytes: int) -> None:
         """Marks a pending request as completed."""
@@ -332,6 +351,7 @@ class WatchStream:
         self._dismiss(len(self.watches) - self._dead())
         if self._tenant is not None:
             del self._tenant.streams[self]
+            self._tenant.creates.leave(self)
         for cohort in set(self.watches.values()):
             if cohort is not None:
                 cohort.group.leave(cohort, self)

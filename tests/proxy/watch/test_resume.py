@@ -167,6 +167,20 @@ def test_WP11_PX17_a_lost_leader_ends_the_streams_that_wanted_one(world: ProxyWo
     assert (client.status, wanting.status) == (None, tuple(errors.NO_LEADER))
 
 
+@pytest.mark.parametrize("event", ["none", "lost connection", "failover"])
+def test_PX17_stream_without_watches_ends_when_the_leader_is_lost(world: ProxyWorld, event: str) -> None:
+    client, wanting = world.open(), world.open(metadata={"hasleader": ("true",)})
+    world.run()
+    if event == "lost connection":
+        world.upstream.lose()
+    elif event == "failover":
+        world.upstream.switch()
+    world.pass_time(1)
+    (end,) = [end for end in world.upstream.ends if end.handler is not None]
+    end.end(*errors.NO_LEADER)
+    assert (client.status, wanting.status) == (None, tuple(errors.NO_LEADER))
+
+
 def test_WP10_a_check_without_a_leader_ends_the_stream_that_wants_one(world: ProxyWorld) -> None:
     wanting = world.open(metadata={"hasleader": ("true",)})
     wanting.create()
