@@ -13,10 +13,9 @@ from typing import Any, Final
 
 import orjson
 
-from kvorum.client.transport.interfaces import BasicTransport, Stream
+from kvorum.client.transport.interfaces import BasicTransport, Stream, UnaryTransport
 from kvorum.client.transport.replies import read_as
 from kvorum.client.transport.upstream import PATIENCE_S
-from kvorum.errors import ApiError
 from kvorum.methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, MEMBER_LIST, PUT, RANGE, WATCH
 from kvorum.pb.mvcc_pb2 import Event
 from kvorum.pb.rpc_pb2 import (
@@ -35,14 +34,12 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.calls import again
-from kvorum.proxy.namespaces.response_filter import AdmissionPending
+from kvorum.proxy.calls import pass_through
 from kvorum.ranges import end_of_prefix
 from kvorum.telemetry.log import Logger
 from kvorum.timers import CallLater
-from kvorum.wire.head import Head
+from kvorum.wire.calls import Fields, UnaryDone
 from kvorum.wire.routes import UnaryHandler
-from kvorum.wire.server_connection import ServerConnection
 
 MOST_PROXIES: Final = 10_000
 RETRY_S: Final = 1.0
@@ -74,29 +71,24 @@ def registered_member(value: bytes) -> Member | None:
 
 
 class MemberList:
-    """The MemberList handler: returns the registered proxies, or only this one."""
+    """MemberList with the registered proxies, or only this one. A member checks the login and supplies the header."""
 
-    def __init__(self, callers: Callers, address: str, name: str, registry: Registry | None) -> None:
-        self._callers = callers
+    def __init__(self, address: str, name: str, registry: Registry | None) -> None:
         self._self = Member(name=name, clientURLs=[address])
         self._registry = registry
 
-    def unary(self) -> dict[str, UnaryHandler]:
-        """Handlers by path."""
-        return {MEMBER_LIST: self._answer}
+    def unary(self, upstream: UnaryTransport, callers: Callers) -> dict[str, UnaryHandler]:
+        """Handlers by path, for the callers of one keyspace."""
 
-    def _answer(self, connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
-        try:
-            caller = self._callers.resolve_or_wait(connection, head)
-            if caller.tenant is not None:
-                caller.tenant.count_request(MEMBER_LIST)
-        except ApiError as error:
-            connection.fail(stream_id, *error.status)
-        except AdmissionPending as later:
-            later.join(again(self._answer, connection, stream_id, head, message), len(message))
-        else:
-            members = [] if self._registry is None else self._registry.members
-            connection.reply(stream_id, MemberListResponse(members=members or [self._self]).SerializeToString())
+        def call(path: str, message: bytes, done: UnaryDone, metadata: Fields, timeout_s: float | None) -> None:
+            upstream.call(path, message, read_as(MemberListResponse, partial(self._respond, done)), metadata, timeout_s)
+
+        return pass_through(call, callers, [MEMBER_LIST])
+
+    def _respond(self, done: UnaryDone, code: int, text: str, listed: MemberListResponse) -> None:
+        members = [] if self._registry is None else self._registry.members
+        response = MemberListResponse(header=listed.header, members=members or [self._self])
+        done(code, text, b"" if code else response.SerializeToString())
 
 
 class Registry:

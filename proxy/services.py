@@ -88,10 +88,16 @@ class Services:
         self._measures: list[Measure] = [cache.figures, backend.watches.figures]
         """Metric sources besides the transport. Every name must be in `metrics.SERIES`."""
 
+        self._registry: Registry | None = None
+        self._registration: OwnKey | None = None
+        member_list = self._member_list() if config.advertise_client_url else None
+        if member_list is not None:
+            backend.unary.update(member_list.unary(upstream, callers))
+
         self.keyspaces: KeyspaceService | None = None
         if tenants is not None and tokens is not None and pool is not None:
             assert worker.namespaces is not None
-            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger)
+            keyspaces = self.keyspaces = KeyspaceService(worker, self.callers, pool, spawn, logger, member_list)
             tracking = UsageTracker(upstream, call_later=loop.call_later, now=loop.time, logger=logger)
             upstream.on_change(tracking.move)
             tenancy = TenantService(
@@ -115,10 +121,6 @@ class Services:
             self._at_reload.append(tenancy.reload)
             self._measures += [tenancy.figures, keyspaces.figures]
 
-        self._registry: Registry | None = None
-        self._registration: OwnKey | None = None
-        if config.advertise_client_url:
-            self.unary.update(self._member_list().unary())
         if self.leasing is not None:
             self._measures.append(self.leasing.figures)
         if config.log_calls:
@@ -187,4 +189,4 @@ class Services:
                 )
                 registry.on_deleted = registration.on_deleted
                 self._upstream.on_change(registration.move)
-        return MemberList(self.callers, config.advertise_client_url, name, self._registry)
+        return MemberList(config.advertise_client_url, name, self._registry)

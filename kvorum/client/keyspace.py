@@ -101,18 +101,28 @@ class KeyspaceCore(Core):
     async def _look_up(self) -> CatalogEntry:
         name = self._settings.keyspace or ""
         self._operator.upstream.replace(self.upstream.endpoints.all)  # auto-sync may have changed them
-        try:
-            catalog = await self._operator.ask(LIST, ListRequest(names=[name]))
-        except EtcdError as error:
-            if error.code == Code.UNIMPLEMENTED:
-                raise Refused(keyspaces.UNSUPPORTED, error.code, error.endpoint) from None
-            if isinstance(error, Unavailable | Timeout):
-                await self.pause(0.1)
-            raise
-        entries = [one.entry for one in catalog.keyspaces]
-        for entry in entries:
-            if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
-                return entry
+        entries: list[CatalogEntry] = []
+        unsupported: list[EtcdError] = []
+        endpoints = self.upstream.endpoints.all
+        for attempt in range(len(endpoints)):  # they may include a standby, which has its own catalog
+            if attempt:
+                self._operator.avoid(self._operator.current)
+            try:
+                catalog = await self._operator.ask(LIST, ListRequest(names=[name]))
+            except EtcdError as error:
+                if error.code == Code.UNIMPLEMENTED:
+                    unsupported.append(error)
+                    continue
+                if isinstance(error, Unavailable | Timeout):
+                    await self.pause(0.1)
+                raise
+            entries += [one.entry for one in catalog.keyspaces]
+            for entry in entries:
+                if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
+                    self.upstream.prefer(self._operator.upstream.endpoints.current)
+                    return entry
+        if len(unsupported) == len(endpoints):
+            raise Refused(keyspaces.UNSUPPORTED, Code.UNIMPLEMENTED, unsupported[0].endpoint)
         if entries:
             state = CatalogEntry.State.Name(entries[0].state).lower()
             raise Refused(f'kvorum: keyspace "{name}" is not active here: {state}', Code.FAILED_PRECONDITION)

@@ -12,17 +12,22 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum import errors
+from kvorum.client.transport.endpoints import Endpoint
 from kvorum.errors import ApiError, Code, Status
 from kvorum.proxy.backend import Backend
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.cache.shared import KEYSPACE_PLACES, open_shared, remove_unmapped
 from kvorum.proxy.callers import Callers
-from kvorum.proxy.keyspaces.cluster import Cluster
+from kvorum.proxy.config import UpstreamTls
+from kvorum.proxy.dialing import dialing
+from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.routing import Route, choose
+from kvorum.proxy.keyspaces.survey import Survey
 from kvorum.proxy.keyspaces.transport import KeyspaceTransport, UnheldTransport, patience_s
 from kvorum.proxy.metrics import MetricValues, total
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, Retry
+from kvorum.proxy.registration import MemberList
 from kvorum.proxy.tenants.namespaces_file import ClusterEntry, NamespacesFile
 from kvorum.proxy.worker_context import WorkerContext
 from kvorum.telemetry.log import Logger
@@ -68,13 +73,25 @@ class _Keyspace:
 class KeyspaceService:
     """One worker's clusters and keyspaces. It connects to nothing unless a tenant has a keyspace."""
 
-    def __init__(self, worker: WorkerContext, callers: Callers, pool: CachePool, spawn: Spawn, logger: Logger) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        callers: Callers,
+        pool: CachePool,
+        spawn: Spawn,
+        logger: Logger,
+        member_list: MemberList | None = None,
+    ) -> None:
+        self._member_list = member_list
         self._worker = worker
         self._callers = callers
         self._pool = pool
         self._spawn = spawn
         self._logger = logger
         self._loop = asyncio.get_running_loop()
+        self._entries: dict[str, ClusterEntry] = {}
+        self._surveys: dict[tuple[tuple[Endpoint, ...], UpstreamTls | None], tuple[Survey, asyncio.Task[None]]] = {}
+        self._missing_check: asyncio.TimerHandle | None = None
         self._clusters: dict[str, Cluster] = {}
         self._pollers: dict[str, asyncio.Task[None]] = {}
         self._owners: dict[str, str] = {}
@@ -105,12 +122,39 @@ class KeyspaceService:
             self._drop_cache(keyspace)
             keyspace.held.release(ROUTE_CHANGED)
         entries = file.clusters or (ClusterEntry("default", tuple(config.endpoints)),)
-        wanted = {one.name: replace(one, operator=one.operator or file.operator) for one in entries if self._owners}
-        polled = {name: cluster.copies for name, cluster in self._clusters.items()}
+        self._entries = {
+            one.name: replace(one, operator=one.operator or file.operator) for one in entries if self._owners
+        }
+        wanted = {(one.endpoints, one.tls) for one in self._entries.values()}
+        for key in self._surveys.keys() - wanted:
+            self._surveys.pop(key)[1].cancel()
+        for endpoints, tls in wanted - self._surveys.keys():
+            survey = Survey(endpoints, dialing(config, self._logger, tls), self._connect)
+            self._surveys[endpoints, tls] = survey, self._spawn(survey.run())
+        self._connect()
+        if self._missing_check is not None:
+            self._missing_check.cancel()
+        if self._owners and self._worker.index == 0:
+            self._warn_of_missing(self._loop.time())
+
+    def _connect(self) -> None:
+        """Connects to each entry's cluster, or to each of them if its endpoints belong to several."""
+        wanted: dict[str, ClusterEntry] = {}
+        ids: dict[str, int] = {}
+        for entry in self._entries.values():
+            groups = self._surveys[entry.endpoints, entry.tls][0].groups
+            if not groups:
+                wanted[entry.name] = entry
+            for cluster_id, endpoints in groups.items():
+                name = f"{entry.name}/{cluster_id:x}"
+                wanted[name], ids[name] = replace(entry, name=name, endpoints=endpoints), cluster_id
+        polled = [(name, copies) for one in self._clusters.values() for name, copies in one.copies.items()]
         for name, cluster in list(self._clusters.items()):
-            entry = wanted.get(name)
-            if entry is not None and (entry.endpoints, entry.tls) == (cluster.entry.endpoints, cluster.entry.tls):
-                cluster.entry = entry
+            new, old = wanted.get(name), cluster.entry
+            if new is not None and new.tls == old.tls and (new.endpoints == old.endpoints or name in ids):
+                if new.endpoints != old.endpoints:
+                    cluster.upstream.replace(new.endpoints)
+                cluster.entry = new
             else:
                 del self._clusters[name]
                 self._loop.call_later(patience_s(None), self._pollers.pop(name).cancel)  # calls in flight may finish
@@ -118,11 +162,31 @@ class KeyspaceService:
             self._first_poll_until = self._loop.time() + FIRST_POLL_S
             self._loop.call_later(FIRST_POLL_S, self._end_first_poll)
         for name in wanted.keys() - self._clusters.keys():
-            cluster = self._clusters[name] = Cluster(wanted[name], config, self._logger, self._route_all)
-            cluster.copies = dict(polled.get(name, {}))  # or an older or unrelated copy would win until the first poll
+            cluster = self._clusters[name] = Cluster(wanted[name], self._worker.config, self._logger, self._route_all)
+            for keyspace, copies in polled:  # or an older or unrelated copy would win until the first poll
+                route = copies[0].route
+                if route.cluster == name or route.cluster_id == ids.get(name):
+                    cluster.copies[keyspace] = [one._replace(route=one.route._replace(cluster=name)) for one in copies]
             cluster.upstream.on_change(partial(self._move_watches, name))
             self._pollers[name] = self._spawn(cluster.run())
         self._route_all()
+
+    @property
+    def _knows_all_catalogs(self) -> bool:
+        polled = all(cluster.error == "" for cluster in self._clusters.values())
+        return polled and all(survey.is_complete for survey, _ in self._surveys.values())
+
+    def _warn_of_missing(self, since: float) -> None:
+        """Logs the file's keyspaces that no cluster has, once all catalogs have been read after `since`."""
+        clusters = self._clusters.values()
+        missing = [name for name in self._owners if not any(name in cluster.copies for cluster in clusters)]
+        if not missing:
+            return
+        if self._knows_all_catalogs and not any(cluster.is_outdated(missing[0], since) for cluster in clusters):
+            for name in missing:
+                self._logger.warn("a tenant's keyspace does not exist", tenant=self._owners[name], keyspace=name)
+        else:
+            self._missing_check = self._loop.call_later(POLL_S, self._warn_of_missing, since)
 
     def stop(self) -> None:
         """Closes long-lived streams at shutdown."""
@@ -232,9 +296,12 @@ class KeyspaceService:
     def _route(self, name: str, keyspace: _Keyspace) -> None:
         clusters = self._clusters.values()
         copies = [copy for cluster in clusters for copy in cluster.copies.get(name, ())]
-        if self._loop.time() < self._first_poll_until and any(cluster.error is None for cluster in clusters):
+        if self._loop.time() < self._first_poll_until and (
+            any(cluster.error is None for cluster in clusters)
+            or not all(survey.has_run for survey, _ in self._surveys.values())
+        ):
             copies = []
-        route = choose(name, copies, keyspace.route, all_responded=all(cluster.error == "" for cluster in clusters))
+        route = choose(name, copies, keyspace.route, all_responded=self._knows_all_catalogs)
         if isinstance(route, Status):
             if route != keyspace.error and route.code != Code.UNAVAILABLE:
                 self._logger.warn("cannot route a keyspace", keyspace=name, error=route.message)
@@ -267,6 +334,8 @@ class KeyspaceService:
         keyspace.backend = Backend(
             keyspace.transport, callers, keyspace.cache, cluster.budget, ordered=ordered, unheld=unheld
         )
+        if self._member_list is not None:
+            keyspace.backend.unary.update(self._member_list.unary(keyspace.transport, callers))
 
     def _disconnect(self, keyspace: _Keyspace, error: Status) -> None:
         backend, keyspace.backend, keyspace.error = keyspace.backend, None, error

@@ -14,6 +14,7 @@ from kvorum.pb.rpc_pb2 import (
     AuthUserChangePasswordRequest,
     AuthUserRevokeRoleRequest,
     LeaseGrantRequest,
+    MemberListRequest,
     PutRequest,
     RangeRequest,
     WatchCreateRequest,
@@ -94,3 +95,11 @@ def test_one_user_s_watch_is_no_other_s(realm: Realm, proxy: Proxy) -> None:
         assert [created("alice"), created("alice"), created("bob")] == [True, True, False]
         realm(AuthUserRevokeRoleRequest(name="alice", role="alice"))
         assert not created("alice")
+
+
+def test_M10_member_list_requires_a_login(realm: Realm, proxy: Proxy) -> None:
+    realm.add_user("alice", read(b"a"))
+    with Api(proxy(**{"advertise-client-url": "proxy.test:1"}).address) as api:
+        assert api.status(MemberListRequest()) == errors.USER_EMPTY
+        api.metadata = (("token", realm.token("alice", "secret")),)
+        assert [list(one.clientURLs) for one in api(MemberListRequest()).members] == [["proxy.test:1"]]

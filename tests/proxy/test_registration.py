@@ -193,7 +193,11 @@ def test_PX1_a_proxy_shows_itself(pair: tuple[Kind, Server]) -> None:
     with start_proxy([member.address], flags, kind) as proxy, Api(proxy.address) as api:
         reply = api(MemberListRequest())
         assert list(reply.members) == [Member(name=socket.gethostname(), clientURLs=["proxy.test:1"])]
-        assert not reply.HasField("header")
+        if kind is Kind.KVORUM:
+            with Api(member.address) as direct:
+                assert reply.header.cluster_id == direct(MemberListRequest()).header.cluster_id != 0
+        else:
+            assert not reply.HasField("header")
 
 
 def test_PX1_without_an_address_it_shows_the_members(pair: tuple[Kind, Server]) -> None:

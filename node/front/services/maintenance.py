@@ -72,7 +72,8 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
             sink.fail(token, *errors.NOT_IN_KEYSPACE)
         elif in_keyspace and request.action == AlarmRequest.DEACTIVATE:
             done = partial(disarm_below_quota, sink, token, caller, message)
-            calls.read(CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, OWN)
+            describe = partial(calls.read, CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, OWN)
+            if_allowed(member, caller, Op.IS_ROOT, sink, token, describe)
         else:
             calls.propose(sink, token, Op.ALARM, message, caller.user)
 

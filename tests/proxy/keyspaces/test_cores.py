@@ -8,6 +8,7 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import CachePool, RangeCache
 from kvorum.proxy.keyspaces.held_calls import KEYSPACE_BYTES, HeldCalls, HeldTotal
 from kvorum.proxy.keyspaces.routing import Copy, Route, choose
+from kvorum.proxy.keyspaces.survey import WITHOUT_KEYSPACES, group
 from kvorum.proxy.tenants.namespaces_file import NamespacesFileError, parse_namespaces_file
 
 OLD, NEW = Route("east", 1, 10, 7, 1), Route("west", 2, 20, 7, 2)
@@ -94,3 +95,16 @@ def test_a_copy_is_not_chosen_beside_a_later_epoch_or_the_replica_of_the_previou
     moving = [Copy(unrelated, CatalogEntry.ACTIVE, 1), Copy(later, CatalogEntry.REPLICA, 1)]
     assert choose("k", moving, later, all_responded=True).code == Code.UNAVAILABLE
     assert choose("k", moving[:1], later, all_responded=False) == unrelated
+
+
+@pytest.mark.parametrize(
+    ("ids", "groups"),
+    [
+        ({"a": 1, "b": 1}, {}),
+        ({"a": 1, "b": 2, "c": 1}, {1: ("a", "c"), 2: ("b",)}),
+        ({"a": WITHOUT_KEYSPACES, "c": 2}, {2: ("c",)}),
+    ],
+    ids=["one cluster", "source and standby", "etcd and standby"],
+)
+def test_endpoints_are_grouped_by_cluster(ids, groups):
+    assert group("abc", ids) == groups

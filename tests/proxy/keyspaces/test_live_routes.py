@@ -1,5 +1,6 @@
 """Tenants over two clusters, with mTLS and authentication."""
 
+import json
 import os
 import signal
 import subprocess
@@ -10,12 +11,12 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvorum import EtcdError, NoSpace
+from kvorum import Client, EtcdError, NoSpace
 from kvorum.client import api
 from kvorum.embed.ports import Port
 from kvorum.keyspaces import path_prefix
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
-from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, TxnRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, CompactionRequest, MemberListRequest, RangeRequest, TxnRequest
 from kvorum.proxy.keyspaces.service import CONFIRM_S
 from kvorum.replication.catalog import CREATE
 from kvorum.replication.keyspace import CHANGE
@@ -26,6 +27,7 @@ from loadtest.harness.secure_cluster import PASSWORD
 
 TENANTS = [
     *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
+    tenant("guarded"),
     tenant("limited", limits={"write_bytes_per_second": 1000, "read_bytes_per_second": 1000, "watches": 1}),
 ]
 
@@ -287,3 +289,78 @@ def test_new_endpoints_do_not_send_a_tenant_to_an_unrelated_keyspace(fleet):
             assert fails(lambda: db.put("k", "v"), "unrelated keyspaces")
     finally:
         fleet.write_file(TENANTS)
+
+
+def test_member_list_and_disarm_check_the_keyspaces_login_first(fleet, proxy):
+    fleet.run(1, "create", "guarded", "--quota=100KiB")
+    with fleet.client(proxy, "guarded") as db, root_client(fleet.clusters[1]) as root:
+        listed = db.call(api.MEMBER_LIST, MemberListRequest())
+        assert listed.header.cluster_id == root.call(api.MEMBER_LIST, MemberListRequest()).header.cluster_id
+        assert [member.ID for member in listed.members] == [0]
+        for user in ("root", "plain"):
+            db.add_user(user, "own")
+        db.grant_role("root", "root")
+        db.put("k", bytes(200_000))
+        db.enable_auth()
+        assert fails(lambda: db.call(api.MEMBER_LIST, MemberListRequest()), "user name is empty")
+    with fleet.client(proxy, "guarded", user="plain", password="own") as db:
+        assert db.call(api.MEMBER_LIST, MemberListRequest()).members == listed.members
+        assert fails(lambda: db.call(api.ALARM, AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")), "denied")
+
+
+def test_endpoints_of_two_clusters_serve_the_keyspaces_of_both(fleet):
+    """Whichever endpoint the proxy or the client picks first, one of the two keyspaces is elsewhere."""
+    both = [address for cluster in fleet.clusters for address in cluster.addresses]
+    operator = {"user": "root", "password": PASSWORD}
+    file = fleet.directory / "without-clusters.yaml"
+    file.write_text(json.dumps({"operator": operator, "tenants": [*map(tenant, ("east", "west", "absent"))]}))
+    with fleet.proxy({"endpoints": ",".join(both), "namespaces-file": str(file)}) as proxy:
+        for name in ("east", "west"):
+            with fleet.client(proxy, name) as db:
+                db.put("both", name)
+        with fleet.client(proxy, "absent") as db:
+            wait_until(lambda: fails(lambda: db.get("k"), '"absent" does not exist'), "the error")
+
+
+@pytest.mark.parametrize("name", ["east", "west", "absent"])
+def test_client_finds_its_keyspace_among_the_endpoints_of_two_clusters(fleet, monkeypatch, name):
+    monkeypatch.setattr("random.choice", lambda endpoints: endpoints[0])
+    both = [address for cluster in fleet.clusters for address in cluster.addresses]
+    with Client(both, tls=fleet.clusters[0].tls, user="root", password=PASSWORD, keyspace=name, timeout=30) as db:
+        if name == "absent":
+            assert fails(lambda: db.put("k", "v"), '"absent" does not exist')
+        else:
+            db.put("k", "v")
+
+
+def test_reload_warns_of_a_keyspace_that_does_not_exist(fleet, proxy):
+    def warnings():
+        return str(proxy.logged("a tenant's keyspace does not exist"))
+
+    fleet.write_file([*TENANTS, tenant("typo")])
+    try:
+        reload(proxy)
+        wait_until(lambda: "typo" in warnings(), "the warning", 15)
+        assert "east" not in warnings() and "west" not in warnings()
+    finally:
+        fleet.write_file(TENANTS)
+
+
+@pytest.mark.full
+def test_tenant_fails_over_while_the_default_keyspace_is_retired_and_without_a_quorum():
+    with running_fleet(1, 3, {"bcrypt-cost": "4"}) as fleet, ExitStack() as stack:
+        (cluster,) = fleet.clusters
+        fleet.run(0, "create", "alpha")
+        fleet.write_file([tenant("alpha")])
+        flags = connection_flags(cluster, "endpoints", "")
+        subprocess.run([tool("kvorumctl"), "replica", "retire", "--yes", *flags], check=True, timeout=60)
+        db = stack.enter_context(fleet.client(stack.enter_context(fleet.proxy()), "alpha", timeout=2))
+        by_id = {}
+        for member, address in zip(cluster.members, cluster.addresses, strict=True):
+            with cluster.client([address]) as direct:
+                by_id[direct.call(api.MEMBER_LIST, MemberListRequest()).header.member_id] = member
+        for request in (RangeRequest(key=b"a"), RangeRequest(key=b"b", serializable=True)):
+            member = by_id[db.call(api.MEMBER_LIST, MemberListRequest()).header.member_id]
+            stack.callback(member.resume)
+            member.suspend()
+            wait_until(lambda request=request: not fails(lambda: db.call(api.RANGE, request), ""), "the failover", 60)

@@ -1,0 +1,90 @@
+"""Groups a list of endpoints by cluster. It may name a source and its standby, and each has its own catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from kvorum import methods
+from kvorum.client.transport.endpoints import Endpoint, Endpoints, Health
+from kvorum.client.transport.upstream import AwaitableCall, DialOptions, Upstream
+from kvorum.errors import Code
+from kvorum.pb.operator_pb2 import ListRequest
+from kvorum.pb.rpc_pb2 import AuthStatusResponse
+from kvorum.telemetry.log import Level, LogFormat, Logger
+
+INTERVAL_S: Final = 1.0
+TIMEOUT_S: Final = 2.0
+
+WITHOUT_KEYSPACES: Final = 0
+"""Stands for the cluster ID of etcd, and of releases without keyspaces."""
+
+_NO_ENTRY: Final = ListRequest(names=[""]).SerializeToString()
+
+
+def group(endpoints: Sequence[Endpoint], ids: Mapping[Endpoint, int]) -> dict[int, tuple[Endpoint, ...]]:
+    """The endpoints of each cluster with keyspaces, by cluster ID. Empty unless they belong to several clusters."""
+    found = set(ids.values())
+    if len(found) < 2:
+        return {}
+    return {id_: tuple(one for one in endpoints if ids.get(one) == id_) for id_ in found - {WITHOUT_KEYSPACES}}
+
+
+class Survey:
+    """Queries each endpoint's cluster ID once per connection, since only a restart can change it."""
+
+    def __init__(self, endpoints: Sequence[Endpoint], dialing: DialOptions, on_change: Callable[[], None]) -> None:
+        self._endpoints = tuple(dict.fromkeys(endpoints))
+        self._dialing = dialing
+        self._on_change = on_change
+        self._ids: dict[Endpoint, int] = {}
+        self.groups: dict[int, tuple[Endpoint, ...]] = {}
+        """See `group`."""
+        self.has_run = len(self._endpoints) < 2
+        self.is_complete = self.has_run
+        """Whether no endpoint can belong to an unknown cluster."""
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        if self.is_complete:
+            return
+        muted = Logger((), Level.FATAL, LogFormat.JSON)  # the clusters' own connections log the same errors
+        upstream = Upstream(Endpoints(self._endpoints, random.choice), self._dialing, muted)
+        try:
+            while True:
+                before = dict(self._ids)
+                await asyncio.gather(*(self._identify(upstream, one) for one in self._endpoints))
+                if self._ids != before or not self.has_run:
+                    self.has_run = True
+                    self.groups = group(self._endpoints, self._ids)
+                    self.is_complete = len(self._ids) == len(self._endpoints)
+                    self._on_change()
+                await asyncio.sleep(INTERVAL_S)
+        finally:
+            await upstream.close()
+
+    async def _identify(self, upstream: Upstream, endpoint: Endpoint) -> None:
+        if upstream.endpoints.health(endpoint) is Health.UP and upstream.channel(endpoint).connected:
+            return
+
+        def call(path: str, request: bytes) -> AwaitableCall:
+            now = upstream.now()
+            return upstream.ask(path, request, (), now, now + TIMEOUT_S, endpoint)
+
+        await (listing := call(methods.OPERATOR_LIST, _NO_ENTRY))
+        if listing.code == Code.UNIMPLEMENTED:
+            self._ids[endpoint] = WITHOUT_KEYSPACES
+        else:
+            await (status := call(methods.AUTH_STATUS, b""))  # needs neither a login nor a quorum
+            if status.code:
+                upstream.endpoints.on_sick(endpoint)
+                return
+            try:
+                self._ids[endpoint] = AuthStatusResponse.FromString(status.answer).header.cluster_id
+            except DecodeError:
+                self._ids[endpoint] = WITHOUT_KEYSPACES
+        upstream.endpoints.on_up(endpoint)
