@@ -84,6 +84,9 @@ RESIGN: Final = _rpc("/v3electionpb.Election/Resign", "election/resign")
 HEALTH_CHECK: Final = _rpc("/grpc.health.v1.Health/Check", idempotent=True)
 HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 
+AT_MOST_ONCE: Final = frozenset(UNARY) - IDEMPOTENT - {LOCK, CAMPAIGN}
+"""RPCs that a retry could apply twice. A repeated Lock or Campaign finds its key, and a failed one deletes it."""
+
 PERMISSION_CHANGES: Final = [path for path in UNARY if ".Auth/" in path and path not in IDEMPOTENT]
 """RPCs that can change a user's access to keys."""
 

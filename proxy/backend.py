@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
@@ -73,7 +74,7 @@ class Backend:
         if unheld is not None:
             large_reads.unheld, large_reads.call_with_slot = unheld, InvalidatingUpstream(unheld, invalidator).call
         self.keep_alives = KeepAliveService(
-            transport, callers, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
+            transport, callers, now=time.monotonic, call_soon=loop.call_soon, call_later=loop.call_later
         )
         self.watches = WatchService(
             transport, callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later

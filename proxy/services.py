@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -66,7 +67,7 @@ class Services:
             self.leasing = LeasingTransport(
                 upstream,
                 LeasingKeys(os.fsencode(config.namespace), os.fsencode(config.leasing_prefix)),
-                now=loop.time,
+                now=time.monotonic,  # the loop's clock lags after a pause, when ownership may have expired
                 call_later=loop.call_later,
                 logger=logger,
             )

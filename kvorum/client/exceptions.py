@@ -175,6 +175,9 @@ _BY_CODE: Final[Mapping[int, type[EtcdError]]] = {
 _TOO_LARGE: Final = "grpc: received message larger than max"
 """A retry would not help."""
 
+_RESPONSE_DROPPED: Final = "stream terminated by RST_STREAM"
+"""A server resets the stream of a response that its client does not read."""
+
 TOKEN_REFUSED: Final = (
     errors.INVALID_AUTH_TOKEN.message,
     errors.AUTH_OLD_REVISION.message,
@@ -205,7 +208,9 @@ _DOUBTFUL: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Co
 
 def may_be_applied(code: int, text: str) -> bool:
     """Whether a write that was sent and failed with this status may have been applied."""
-    return (code in _DOUBTFUL and text not in _REFUSALS) or text == errors.NO_SPACE.message
+    if code in _DOUBTFUL:
+        return text not in _REFUSALS
+    return text == errors.NO_SPACE.message or text.startswith(_RESPONSE_DROPPED)
 
 
 def needs_failover(code: int, text: str, endpoints: int) -> bool:

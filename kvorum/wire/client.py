@@ -103,7 +103,7 @@ class Channel:
     ) -> UnaryClientCall:
         """Starts a unary call; `done` gets (code, text, message), never synchronously. Raises ValueError for invalid
         metadata."""
-        now = self._loop.time()
+        now = time.monotonic()
         call = UnaryClientCall(
             path, self._fields(metadata), None if timeout_s is None else now + timeout_s, message, done
         )
@@ -122,14 +122,14 @@ class Channel:
         timeout_s: float | None = None,
     ) -> ClientStream:
         """A streaming call whose replies go to the handler."""
-        now = self._loop.time()
+        now = time.monotonic()
         call = ClientStream(path, self._fields(metadata), None if timeout_s is None else now + timeout_s, handler)
         self.launch(call, now)
         return call
 
     def launch(self, call: UnaryClientCall | ClientStream, now: float) -> None:
-        """Starts a call that was created elsewhere, or restarted after failing on another channel. `now` is the loop's
-        time."""
+        """Starts a call that was created elsewhere, or restarted after failing on another channel. `now` is the
+        monotonic time."""
         deadline_at = call.deadline_at
         if deadline_at is not None and deadline_at < self._expires_at:
             self._expire_at(deadline_at, now)

@@ -9,11 +9,21 @@ from typing import Any, Final
 
 SLOTS_PER_S: Final = 100
 
+WRITE_GRACE_S: Final = 0.5
+"""The Go client retries a write on DEADLINE_EXCEEDED or CANCELLED unless its own timer has fired, and that timer may be
+late. So a write outlives its deadline by this much, for the client to cancel it, and then gets UNAVAILABLE (G20)."""
+
+NEAR_DEADLINE_S: Final = 1.0
+"""A handler's DEADLINE_EXCEEDED this close to the call's deadline may be that deadline, reported by an upstream."""
+
 _STALE_SLOTS: Final = 1000  # stale heap entries tolerated before a sweep
 
 
 class Deadlines:
-    """The deadlines of calls, in the loop's seconds. A call is any hashable object."""
+    """The deadlines of calls. A call is any hashable object.
+
+    Times are `time.monotonic`. uvloop's clock is truncated to milliseconds and stands still during an iteration, so a
+    deadline that is counted from it would be early."""
 
     __slots__ = ("_buckets", "_order", "_reported", "_stale", "has_new")
 

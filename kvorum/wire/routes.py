@@ -1,12 +1,14 @@
 """The gRPC server's routing table, handler interfaces and per-method counters."""
 
+import time
 from collections.abc import Callable
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
 from kvorum.errors import Code
 from kvorum.keyspaces import route_of
-from kvorum.wire.deadlines import Deadlines
+from kvorum.methods import AT_MOST_ONCE
+from kvorum.wire.deadlines import WRITE_GRACE_S, Deadlines
 from kvorum.wire.head import Head, Rejection
 from kvorum.wire.limits import ServerLimits
 
@@ -76,10 +78,12 @@ StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
 class Route:
     """One method and its counts."""
 
-    __slots__ = ("failed", "method", "ok", "received", "sent", "service", "started")
+    __slots__ = ("failed", "grace_s", "is_write", "method", "ok", "received", "sent", "service", "started")
 
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
+        self.is_write = path in AT_MOST_ONCE
+        self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0
         """Messages from clients."""
@@ -136,7 +140,7 @@ class RequestContext:
 class ServerShared:
     """The state that all connections of a server share."""
 
-    __slots__ = ("arrival", "deadlines", "http", "limits", "routes", "sent_bytes", "services", "turn")
+    __slots__ = ("arrival", "clock", "deadlines", "http", "limits", "routes", "sent_bytes", "services", "turn")
 
     def __init__(
         self,
@@ -150,6 +154,7 @@ class ServerShared:
         self.arrival = arrival if arrival is not None else RequestContext()
         self.http = http
         """The handler for non-gRPC requests; None rejects them."""
+        self.clock: Callable[[], float] = time.monotonic
         self.deadlines = Deadlines()
         self.sent_bytes = 0
         self.turn = 0

@@ -10,6 +10,7 @@ Handlers are called inside `data_received`; what they answer goes out with one w
 import asyncio
 import os
 import ssl
+import time
 from collections.abc import Mapping
 from functools import partial
 from typing import cast
@@ -26,6 +27,7 @@ from kvorum.wire.sockets import prepare
 from kvorum.wire.tls import guard
 
 _TICK_S = 1.0
+_TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read take all of it
 _GOAWAY_POLL_S = 0.005
@@ -181,19 +183,19 @@ class Server:
             if self._deadline_timer is not None:
                 self._deadline_timer.cancel()
             self._deadline_at = at
-            self._deadline_timer = self._loop.call_at(at, self._expire)
+            self._deadline_timer = self._loop.call_at(at + _TIMER_RESOLUTION_S, self._expire)
 
     def _expire(self) -> None:
         self._deadline_timer = None
         self._deadline_at = float("inf")
-        for call, connection in self._shared.deadlines.expire(self._loop.time()):
+        for call, connection in self._shared.deadlines.expire(time.monotonic()):
             connection.expire(call)
         self.flush()
         self.watch_deadlines()
 
     def _tick(self) -> None:
         self._tick_timer = None
-        now = self._loop.time()
+        now = time.monotonic()
         for protocol in list(self._protocols):
             protocol.tick(now)
         if self._protocols:
@@ -217,7 +219,7 @@ class AcceptedProtocol(asyncio.Protocol):
         # uvloop's transports do not subclass asyncio's, but have the same methods.
         self._transport = cast(asyncio.Transport, transport)
         prepare(transport, self._server.limits.unsent_bytes)
-        self._accepted_at = asyncio.get_running_loop().time()
+        self._accepted_at = time.monotonic()
         self._added = self._server.add(self)
         if not self._added:
             self._transport.abort()
@@ -284,7 +286,7 @@ class GrpcProtocol(asyncio.Protocol):
     def __init__(self, server: Server, transport: asyncio.Transport, accepted_at: float) -> None:
         self._server = server
         self._transport = transport
-        self._time = asyncio.get_running_loop().time
+        self._time = time.monotonic
         self._paused_reading = False
         self._close_by: float | None = None
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)

@@ -4,10 +4,10 @@ from collections.abc import Callable
 from struct import Struct
 from typing import Any, Final
 
-from kvorum.errors import Code
+from kvorum.errors import TIMEOUT, Code
 from kvorum.wire import frames, grpc, hpack
 from kvorum.wire.connection import ProtocolViolation
-from kvorum.wire.deadlines import SLOTS_PER_S
+from kvorum.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT
@@ -187,6 +187,11 @@ class ServerConnection(KeepaliveConnection):
         call = self.streams.get(stream_id)
         if call is None or call.tail is not None:
             return False
+        if code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) and call.route.is_write:  # see WRITE_GRACE_S
+            if code == Code.CANCELLED:
+                code = Code.UNAVAILABLE
+            elif call.slot and call.slot / SLOTS_PER_S - call.route.grace_s - self.shared.clock() < NEAR_DEADLINE_S:
+                return True  # the client cancels the call, or it expires
         self.end_stream(call, code, text, False)
         return True
 
@@ -286,9 +291,8 @@ class ServerConnection(KeepaliveConnection):
         if isinstance(call, ServerStream):
             call.cancel(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT, CancelReason.DEADLINE)
         else:
-            self.fail(call.id, Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
-            if isinstance(call, UnaryCall):
-                call.tell_gone()
+            self.fail(call.id, *(TIMEOUT if call.route.is_write else (Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)))
+            call.tell_gone()
 
     def send_rest(self, data: bytes) -> None:
         """Sends the remainder of a partial direct write."""
@@ -337,7 +341,7 @@ class ServerConnection(KeepaliveConnection):
             call = UnaryCall(stream_id, self.peer_initial_window, self.limits.stream_window_bytes, head, route)
             self.streams[stream_id] = call
             if head.timeout_s is not None:
-                call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s)
+                call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
             if end_stream:
                 call.remote_closed = True
                 call.on_end_without_data(self)
@@ -443,7 +447,9 @@ class ServerConnection(KeepaliveConnection):
         a second, or half of the call's timeout is an ordinary cancellation."""
         if stream.answered or stream.id <= self._aged_id:
             return False
-        return not stream.slot or stream.slot / SLOTS_PER_S - self.now > stream.head.timeout_s / 2
+        if not stream.slot:
+            return True
+        return bool(stream.slot / SLOTS_PER_S - stream.route.grace_s - self.now > stream.head.timeout_s / 2)
 
     def _on_reset(self, stream: Any, code: int) -> None:
         stream.on_gone(self, CancelReason.RESET)

@@ -357,7 +357,9 @@ class Driver:
             self._advance(node)
         node.tick()
         self._update_gate()
-        if self._proposer.holds_any:
+        if node.lead == NOBODY:
+            self._proposer.reject_expired()
+        elif self._proposer.holds_any:
             self._proposer.propose(node, [])
         if node.leads:
             self._stalls.tick(node)

@@ -51,6 +51,14 @@ class Proposals:
         self._held = deque([batch for batch in self._held if batch.sender != sender])
         self.held_bytes = sum([len(batch.data) for batch in self._held])
 
+    def take_expired(self, now: float) -> list[HeldBatch]:
+        """Removes and returns the oldest batches whose requests have timed out."""
+        expired = []
+        while self._held and self._held[0].until <= now:
+            expired.append(self._held.popleft())
+            self.held_bytes -= len(expired[-1].data)
+        return expired
+
     def take(self, now: float) -> list[HeldBatch]:
         """Empties the queue and returns its batches, dropping those whose requests have timed out."""
         batches = [batch for batch in self._held if batch.until > now]

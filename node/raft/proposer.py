@@ -61,6 +61,11 @@ class Proposer:
         """Drops all queued batches of this process."""
         self._held.forget(sender)
 
+    def reject_expired(self) -> None:
+        """Fails the fronts' requests that have waited for a leader until the request timeout (P11)."""
+        expired = self._held.take_expired(self._now())
+        self._refuse([batch for batch in expired if batch.sender != Process.APPLY], errors.NEVER_PROPOSED)
+
     def must_retry(self, node: RawNode) -> bool:
         """Whether queued proposals can proceed now."""
         return (

@@ -6,6 +6,7 @@ A call is sent again only after a rejection, which means that it was not applied
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
@@ -130,7 +131,7 @@ class _Call:
         self._done = done
         self._metadata = metadata
         self._timeout_s = timeout_s
-        self._started_at = transport.loop.time()
+        self._started_at = time.monotonic()
 
     @property
     def receive_pieces(self) -> Any:
@@ -161,7 +162,7 @@ class _Call:
         if error is not None:
             self._done(*error, b"")
         else:
-            elapsed_s = self._transport.loop.time() - self._started_at
+            elapsed_s = time.monotonic() - self._started_at
             self.send(None if self._timeout_s is None else self._timeout_s - elapsed_s)
 
 

@@ -23,7 +23,7 @@ ROWS = {
     "MA": 34,
     "J": 30,
     "HT": 27,
-    "G": 19,
+    "G": 20,
     "LE": 21,
     "A": 59,
 }
@@ -45,7 +45,7 @@ UNTESTED = {
     LONG: "C13 C14 L27",
     OLD: "HT14 J10",
     ELSEWHERE: "MA22",
-    RACE: "A19 M30 P5 P16 P17 WE17 WP9 L9",
+    RACE: "A19 M30 P5 P16 P17 G20 WE17 WP9 L9",
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, Final, TypeVar
 
 from google.protobuf.message import Message
@@ -77,7 +78,7 @@ class LeasingCore(CoreLayer):
             self._way = LeasingTransport(
                 _Shown(self._whole, self._whole.upstream),
                 self._keys,
-                now=loop.time,
+                now=time.monotonic,
                 call_later=loop.call_later,
                 logger=PythonLog(),
             )

@@ -225,6 +225,7 @@ class _Write:
         self._ranges = ranges
         self._done = done
         self._fields = fields
+        self._has_deadline = timeout_s is not None
         self._until = way.now() + (PATIENCE_S if timeout_s is None else timeout_s)
         self._pending: set[bytes] = set()
         self._timer: Timer | None = None
@@ -254,6 +255,8 @@ class _Write:
             ownership.end_write(own)
             if not was_rejected(code, text):
                 self._lose(own)
+            if code == errors.Code.DEADLINE_EXCEEDED and not self._has_deadline:
+                code, text = errors.TIMEOUT  # the caller's context is live, so a Go client would retry (G20)
             self._done(code, text, b"")
             return
         if not answer.succeeded:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Callable, Generator, Sequence
 from contextvars import Context
 from typing import Any, Final, NamedTuple
@@ -175,8 +176,8 @@ class Upstream:
         self._dialing = dialing
         self._logger = logger
         self.loop = asyncio.get_running_loop()
-        self.now: Callable[[], float] = self.loop.time
-        """The clock of deadlines."""
+        self.now: Callable[[], float] = time.monotonic
+        """The clock of deadlines. Counted from uvloop's clock, which lags behind this one, they would be early."""
         self._channels: dict[Endpoint, Channel] = {}
         self._endpoint_of: dict[Channel, Endpoint] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -214,7 +215,7 @@ class Upstream:
     ) -> PendingCall:
         """A unary call; `done` gets (code, text, message), never within this call. With an endpoint it goes only
         there."""
-        now = self.loop.time()
+        now = self.now()
         ticket = PendingCall(path, metadata or (), None if timeout_s is None else now + timeout_s, message, done)
         self._launch(ticket, endpoint, now)
         return ticket
@@ -228,7 +229,7 @@ class Upstream:
         deadline_at: float | None,
         endpoint: Endpoint | None = None,
     ) -> AwaitableCall:
-        """The same for a coroutine, which must await it at once. Times are the loop's."""
+        """The same for a coroutine, which must await it at once. Times are from `now`."""
         ticket = AwaitableCall(path, metadata, deadline_at, message, _untold)
         self._launch(ticket, endpoint, now)
         return ticket
@@ -241,7 +242,7 @@ class Upstream:
         timeout_s: float | None = None,
     ) -> ClientStream:
         """A stream to the endpoint in use. When that is lost the handler gets UNAVAILABLE, and opens it again."""
-        now = self.loop.time()
+        now = self.now()
         stream = UpstreamStream(path, metadata or (), None if timeout_s is None else now + timeout_s, handler)
         stream.endpoint, stream.upstream = self.endpoints.current, self
         self._channel.launch(stream, now)

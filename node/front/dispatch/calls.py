@@ -64,6 +64,10 @@ MAX_CHANGES: Final = 100
 BATCH_BYTES: Final = 1 << 20
 """A proposal batch is closed at this size, the target limit of a log entry."""
 
+VERDICT_WAIT_S: Final = 1.0
+"""Only raft knows that it has not proposed a request. Without a leader, a front waits this long beyond the request
+timeout for that rejection, and then reports an unknown outcome."""
+
 
 UNTIMED: Final = frozenset(
     {
@@ -525,11 +529,11 @@ class PendingCalls:
     def expire(self) -> None:
         """Fails the calls that exceeded the request timeout; their outcome is unknown (P12)."""
         before = self.now() - self._timeout_s
-        while self._sent_proposals and self._sent_proposals[0][0] < before:
+        while self._sent_proposals and self._is_overdue(self._sent_proposals[0][0], before):
             sent_at, first, after, size, _ = self._sent_proposals.popleft()
             self._sent_bytes -= size
             self._time_out(range(first, after), self._late(sent_at))
-        while self._overtaken and self._overtaken[0][0] < before:
+        while self._overtaken and self._is_overdue(self._overtaken[0][0], before):
             sent_at, first, after = self._overtaken.popleft()
             self._time_out(range(first, after), self._late(sent_at))
         while self._sent_reads and self._sent_reads[0][0] < before:
@@ -541,7 +545,12 @@ class PendingCalls:
         self.leader_reads.expire()
         self._large.release_ended(self._waiting)
 
+    def _is_overdue(self, sent_at: float, before: float) -> bool:
+        return sent_at < before and (sent_at < before - VERDICT_WAIT_S or self._late(sent_at) != errors.NEVER_PROPOSED)
+
     def _time_out(self, sequences: Iterable[int], status: Status) -> None:
+        if status == errors.NEVER_PROPOSED:  # raft has not confirmed it
+            status = errors.TIMEOUT
         self._fail([n for n in sequences if n in self._waiting and self._is_timed(n)], status)
 
     def _is_timed(self, sequence: int) -> bool:

@@ -152,6 +152,18 @@ def test_proposals_wait_for_the_connection_to_the_leader(group: Group) -> None:
     assert data(group[B].entries()) == [PUT]
 
 
+def test_P11_proposal_without_a_leader_is_rejected_at_the_request_timeout(group: Group) -> None:
+    group.elect(A)
+    group.network.cut = {A, B, C}
+    group.tick(25)
+    group[B].propose(proposal())
+    group.tick()
+    assert group[B].refusals() == []
+    group.clock.now_s += 8
+    group.tick()
+    assert [(code, text.decode()) for _, code, text in group[B].refusals()] == [errors.NEVER_PROPOSED]
+
+
 def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(group: Group) -> None:
     group.elect(A)
     group.network.cut = {A, B, C}
