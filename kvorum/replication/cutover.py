@@ -13,9 +13,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, NamedTuple, NoReturn
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, Description
+from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.replication.checks import Pair, auth_version, check_pair, require_capacity, require_replica
 from kvorum.replication.claim import CUTOVER, Claim, already_running, is_running
-from kvorum.replication.etcd import Etcd, Source, corrupt_alarms, open_source
+from kvorum.replication.etcd import USERS_CHANGED, Etcd, Source, corrupt_alarms, open_source
 from kvorum.replication.interfaces import (
     IN_PROGRESS,
     TRIES,
@@ -25,24 +26,22 @@ from kvorum.replication.interfaces import (
     Interrupted,
     ReplicationError,
     alongside,
-    together,
 )
 from kvorum.replication.keyspace import Keyspace, frozen_by
 from kvorum.replication.pipeline import Pipeline
-from kvorum.replication.recovery import abort_attempt, in_phase, is_source_of, source_of
+from kvorum.replication.recovery import abort_attempt, frozen_notice, in_phase, is_source_of, source_of
 from kvorum.replication.session import Session
+from kvorum.replication.shutdown import Shutdown, listening
 
 CAUGHT_UP_S: Final = 0.25
 CATCH_UP_ROUNDS: Final = 50
 """The source is frozen once a catch-up takes no longer than this; the cutover fails after so many slower ones."""
 FIRST_EVENT_TIMEOUT_S: Final = 60.0
 LEASES_PER_WRITE: Final = 10_000
-STOP_TIMEOUT_S: Final = 10.0
-"""How long etcd's members may take to close their ports after the operator's confirmation."""
-STOP_POLL_S: Final = 0.02
 GUARD_S: Final = 0.5
 
 UNFINISHED: Final = "Run `replica cutover` again to finish, or `replica abort` to return to the source"
+_WRITTEN: Final = "the source has accepted a write during the freeze"
 
 
 class Options(NamedTuple):
@@ -56,6 +55,9 @@ class Options(NamedTuple):
     """The operator relies on `stop_source`, so a kvorum source is an error."""
     copies_settings: bool = False
     """The replica takes over the frozen source's quota and retention."""
+    stop_problem: str = ""
+    """Why `stop_source` would fail, if that is known in advance."""
+    abort_command: str = "kvorumctl replica abort"
 
 
 class Cutover:
@@ -69,8 +71,11 @@ class Cutover:
         self._now = asyncio.get_running_loop().time
         self._claim: Claim | None = None
         self._attempt: Attempt | None = None
-        self._source_changed = False
+        self._source_change = ""
         self._frozen_at: float | None = None
+        self._peers: list[str] = []
+        self._is_promoted = False
+        self._may_be_frozen = False
         self.pause_s: float | None = None
         """From the freeze to the promotion, if this run did both."""
 
@@ -79,6 +84,7 @@ class Cutover:
         entry = (await self._target.describe()).entry
         require_replica(entry)
         if entry.attempt.phase in IN_PROGRESS:
+            self._host.log(frozen_notice(self._options.abort_command))
             raise ReplicationError(f"a cutover is in progress. {UNFINISHED}")
         source = await open_source(self._connection)
         pair = await check_pair(source, self._target, self._host, thorough=True)
@@ -87,8 +93,19 @@ class Cutover:
 
     async def run(self) -> Description:
         """Returns the promoted replica."""
+        try:
+            return await self._run()
+        except BaseException:
+            if self._may_be_frozen and self._is_promoted:
+                self._host.log("The source may still be frozen. Run the command again to retire it")
+            elif self._may_be_frozen:
+                self._host.log(frozen_notice(self._options.abort_command))
+            raise
+
+    async def _run(self) -> Description:
         replica = await self._target.describe()
         entry = replica.entry
+        self._may_be_frozen = entry.state == CatalogEntry.REPLICA and entry.attempt.phase in IN_PROGRESS
         if entry.state != CatalogEntry.ACTIVE or entry.attempt.phase != Attempt.PROMOTED:
             require_replica(entry)
             if entry.attempt.phase == Attempt.SEALED:
@@ -96,15 +113,22 @@ class Cutover:
             else:
                 replica = await self._prepare(entry)
             replica = await self._promote(replica)
+        self._is_promoted = self._may_be_frozen = True
         if replica.entry.attempt.source_id:
             await self._retire(replica.entry.attempt)
+        self._may_be_frozen = False
         return replica
 
     async def _check_source(self, source: Source, origin: Description) -> list[str]:
         """Returns the endpoints that must be stopped."""
-        _require_unfrozen(origin)
+        _require_unfrozen(source, origin)
         if isinstance(source, Etcd):
-            return await source.member_endpoints()
+            if self._options.stop_problem:
+                raise ReplicationError(self._options.stop_problem)
+            endpoints = await source.member_endpoints()
+            await source.read_quotas(endpoints, self._host.log)
+            self._peers = await source.peer_endpoints(endpoints)
+            return endpoints
         if self._options.stop_is_required:
             raise ReplicationError("--stop-source is only for etcd: the cutover retires a kvorum source")
         return []
@@ -116,6 +140,11 @@ class Cutover:
         source = await open_source(self._connection)
         if entry.attempt.phase == Attempt.OPEN:
             await abort_attempt(await source_of(self._connection, entry.attempt), self._target, entry.attempt)
+            self._may_be_frozen = False
+            if isinstance(source, Etcd):
+                now, replica = await source.describe(), await self._target.describe()
+                if auth_version(now.users) != auth_version(replica.users):
+                    raise ReplicationError(USERS_CHANGED)
         elif entry.attempt.phase == Attempt.ABORTED and is_source_of(await source.position(), entry.attempt):
             await source.thaw(entry.attempt)  # the next attempt overwrites the only record of this one
         pair = await check_pair(source, self._target, self._host)
@@ -133,8 +162,11 @@ class Cutover:
 
     async def _roll_back(self, source: Source, cause: BaseException) -> None:
         if self._attempt is not None:
+            if self._may_be_frozen and isinstance(cause, asyncio.CancelledError):  # a second signal kills the process
+                self._host.log(f"Aborting. If this is interrupted, thaw the source with: {self._options.abort_command}")
             try:
                 await abort_attempt(source, self._target, self._attempt)
+                self._may_be_frozen = False
                 self._host.log("Aborted the cutover")
             except ReplicationError as error:
                 self._host.log(f"Cannot abort the cutover, so the source may reject writes: {error}. {UNFINISHED}")
@@ -170,7 +202,7 @@ class Cutover:
         self._host.log(f"Catching up from revision {claim.revision}")
         await session.verify()
         origin = await self._get_close(source, session)
-        _require_unfrozen(origin)
+        _require_unfrozen(source, origin)
         require_capacity(origin, await claim.refresh())
         attempt = self._attempt = Attempt(
             id=self._host.new_id(),
@@ -182,7 +214,7 @@ class Cutover:
         )
         await claim.change(ChangeRequest.OPEN, in_phase(attempt, Attempt.OPEN), attempt=attempt)
         self._host.log("Freezing the source")
-        self._frozen_at = self._now()
+        self._frozen_at, self._may_be_frozen = self._now(), True
         try:
             async with asyncio.timeout(None if endpoints else self._options.freeze_timeout_s):
                 return await self._copy_rest(source, session, claim, attempt)
@@ -206,7 +238,7 @@ class Cutover:
     async def _copy_rest(self, source: Source, session: Session, claim: Claim, attempt: Attempt) -> Description:
         final = await source.freeze(attempt)
         if not source.is_frozen(final, attempt):
-            raise ReplicationError("another cutover, an abort or a CORRUPT alarm interfered at the source")
+            raise ReplicationError("another cutover, an abort or an alarm interfered at the source")
         revision, leases = final.header.revision, final.leases
         await session.reach(revision)
         for start in range(0, len(leases), LEASES_PER_WRITE):
@@ -220,7 +252,10 @@ class Cutover:
             await claim.change(ChangeRequest.UPDATE, lambda now: now.settings == settings, settings=settings)
         await claim.report()
         replica = await claim.refresh()
-        await _require_unchanged(source, replica)
+        if isinstance(source, Etcd) and auth_version(replica.users) != auth_version(final.users):
+            raise ReplicationError(USERS_CHANGED)
+        if change := _change(source, await source.describe(), replica):
+            raise ReplicationError(change)
         sealed = in_phase(attempt, Attempt.SEALED)
         await claim.change(ChangeRequest.SEAL, sealed, attempt=attempt, revision=revision, lease_count=len(leases))
         self._host.log(f"Copied the final revision {revision} and {len(leases)} leases")
@@ -233,19 +268,22 @@ class Cutover:
         if attempt.source_id or await self._listening(attempt):
             try:
                 source = await source_of(self._connection, attempt)
+                if isinstance(source, Etcd):
+                    self._peers = await source.peer_endpoints(attempt.source_endpoints)
                 now = await source.describe()
             except Interrupted:
                 if len(await self._listening(attempt)) == len(attempt.source_endpoints):
                     raise
             else:
-                if not _is_unchanged(source, now, replica):
-                    await self._reject_seal(source, attempt)
+                if change := _change(source, now, replica):
+                    await self._reject_seal(source, attempt, change)
 
-    async def _reject_seal(self, source: Source, attempt: Attempt) -> NoReturn:
+    async def _reject_seal(self, source: Source, attempt: Attempt, change: str) -> NoReturn:
         """Closes the attempt, so that no rerun promotes it once the source has stopped."""
-        text = "the source was thawed, or has changed since the final copy: keep it running, or start it again"
+        text = f"the source has changed since the final copy, so keep it running, or start it again: {change}"
         try:
             await abort_attempt(source, self._target, attempt)
+            self._may_be_frozen = False
         except ReplicationError as error:
             text += f". Run `replica abort` before another cutover: {error}"
         raise ReplicationError(text)
@@ -254,8 +292,8 @@ class Cutover:
         attempt = replica.entry.attempt
         try:
             if not attempt.source_id:
-                await alongside(self._stop_etcd(attempt), self._guard(replica))
-            if not self._source_changed:
+                await self._stop_etcd(replica)
+            if not self._source_change:
                 promoted = await self._target.change(
                     replica.entry,
                     ChangeRequest.PROMOTE,
@@ -264,39 +302,47 @@ class Cutover:
                     revision=replica.header.revision,
                 )
         except ReplicationError as error:
-            if not self._source_changed:
+            if not self._source_change:
                 raise ReplicationError(f"{error}\nThe cutover is unfinished. {UNFINISHED}") from None
-        if self._source_changed:
-            await self._reject_seal(Etcd(self._connection), attempt)
+        if self._source_change:
+            await self._reject_seal(Etcd(self._connection), attempt, self._source_change)
         if self._frozen_at is not None:
             self.pause_s = self._now() - self._frozen_at
         return promoted
 
-    async def _stop_etcd(self, attempt: Attempt) -> None:
+    async def _stop_etcd(self, replica: Description) -> None:
+        """Returns when etcd has stopped, or has changed."""
         # Closed ports are no substitute for the operator's word: the members may be restarting, or cut off.
-        if self._options.stop_source is None:
+        if (stop_source := self._options.stop_source) is None:
             raise ReplicationError("confirm that etcd is stopped for good: pass --stop-source, or use a terminal")
-        await self._options.stop_source(attempt.source_endpoints)
-        deadline = self._now() + STOP_TIMEOUT_S
-        while listening := await self._listening(attempt):
-            if self._now() > deadline:
-                raise ReplicationError(f"etcd still accepts connections at {', '.join(listening)}")
-            await asyncio.sleep(STOP_POLL_S)
+        endpoints = replica.entry.attempt.source_endpoints
+        shutdown = Shutdown(self._connection, endpoints, self._peers, replica.header.revision)
+
+        async def stop() -> None:
+            await shutdown.held()
+            await stop_source(endpoints)
+            await shutdown.stopped()
+
+        try:
+            await alongside(stop(), shutdown.hold(), self._guard(replica))
+        finally:
+            if shutdown.saw_write:
+                self._source_change = _WRITTEN
 
     async def _guard(self, replica: Description) -> None:
-        """Returns on a disarmed alarm or changed users, which it can detect for as long as etcd responds."""
+        """Returns on changed alarms or users, which it can detect for as long as etcd responds."""
         source, attempt = Etcd(self._connection), replica.entry.attempt
-        while not self._source_changed:
+        while not self._source_change:
             await asyncio.sleep(GUARD_S)
             try:
                 now = await source.describe()
             except ReplicationError:
                 continue  # it is being stopped
-            self._source_changed = is_source_of(now, attempt) and not _is_unchanged(source, now, replica)
+            if is_source_of(now, attempt):
+                self._source_change = _change(source, now, replica)
 
     async def _listening(self, attempt: Attempt) -> list[str]:
-        results = await together(*map(self._connection.listens, attempt.source_endpoints))
-        return [endpoint for endpoint, listens in zip(attempt.source_endpoints, results, strict=True) if listens]
+        return await listening(self._connection, attempt.source_endpoints)
 
     async def _retire(self, attempt: Attempt) -> None:
         source = Keyspace(self._connection)
@@ -312,21 +358,21 @@ class Cutover:
             raise ReplicationError(f"the replica is promoted, but its source was not retired: {error}") from None
 
 
-def _require_unfrozen(source: Description) -> None:
-    if source.entry.state != CatalogEntry.ACTIVE:
+def _require_unfrozen(source: Source, origin: Description) -> None:
+    if origin.entry.state != CatalogEntry.ACTIVE:
         raise ReplicationError("the source is frozen by another cutover")
-    if corrupt_alarms(source):
+    if corrupt_alarms(origin):
         raise ReplicationError("the source has a CORRUPT alarm, from corruption or from another cutover")
+    if origin.alarms and isinstance(source, Etcd):  # disarming it would end the freeze
+        raise ReplicationError(f"etcd has a {AlarmType.Name(origin.alarms[0].alarm)} alarm: resolve and disarm it")
 
 
-def _is_unchanged(source: Source, now: Description, replica: Description) -> bool:
-    return (
-        source.is_frozen(now, replica.entry.attempt)
-        and now.header.revision == replica.header.revision
-        and auth_version(now.users) == auth_version(replica.users)
-    )
-
-
-async def _require_unchanged(source: Source, replica: Description) -> None:
-    if not _is_unchanged(source, await source.describe(), replica):
-        raise ReplicationError("the source was thawed, or its users changed: run `replica abort`, and start again")
+def _change(source: Source, now: Description, replica: Description) -> str:
+    """How the source differs from the final copy; empty if it does not."""
+    if not source.is_frozen(now, replica.entry.attempt):
+        return "the source was thawed, by an abort or by a change of its alarms"
+    if now.header.revision != replica.header.revision:
+        return _WRITTEN
+    if auth_version(now.users) != auth_version(replica.users):
+        return USERS_CHANGED if isinstance(source, Etcd) else "the source's users or roles have changed"
+    return ""

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final
 
 from kvorum import errors, methods
 from kvorum.client import api
+from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, DescribeRequest, Description, Users
 from kvorum.replication.batches import Events, watch_all
 from kvorum.replication.interfaces import Connection, Interrupted, ReplicationError, cancel, retried, together
 from kvorum.replication.keyspace import DESCRIBE, Keyspace
+from kvorum.replication.shutdown import listening
 
 RESPONSE_REVISIONS: Final = 1000
 """etcd sends a watcher that is behind at most this many revisions per scan of its history."""
@@ -26,6 +29,15 @@ SCAN_WATCHES: Final = 16
 LEASE_CALLS: Final = 64
 """Concurrent LeaseTimeToLive calls."""
 COMPACTED_TIMEOUT_S: Final = 10.0
+
+FREE_QUOTA_BYTES: Final = 16 << 20
+"""Eight times the largest request that etcd reads by default. A request that exceeds the quota raises NOSPACE even
+during the freeze, and in etcd 3.4 and 3.5 that alarm replaces the freeze."""
+
+USERS_CHANGED: Final = (
+    "etcd's users or roles changed during the freeze, when etcd 3.4 and 3.5 let any client change them: "
+    "review them before you cut over again"
+)
 
 
 def unimplemented(error: ReplicationError) -> bool:
@@ -41,6 +53,8 @@ class Etcd:
         self._compacted = -1
         self._auth = Users()
         self._leader: str | None = None
+        self._quotas: dict[str, int] = {}
+        """By endpoint, if known."""
 
     async def position(self) -> Description:
         """The header and compact revision, linearizable."""
@@ -173,6 +187,41 @@ class Etcd:
         self._leader = found.get(leader)
         return list(found.values())
 
+    async def peer_endpoints(self, endpoints: Sequence[str]) -> list[str]:
+        """The peer ports that are open on the hosts of these endpoints. On another host, such as `localhost`, a port
+        may belong to another program."""
+        hosts, peers = set(map(_host, endpoints)), []
+        for member in (await self._members()).members:
+            for url in member.peerURLs:
+                with suppress(ValueError):  # not an address that can be checked from here
+                    if _host(url) in hosts:
+                        peers.append(url)
+        return await listening(self._connection, peers)
+
+    async def read_quotas(self, endpoints: Sequence[str], log: Callable[[str], None]) -> None:
+        """Learns the members' quotas, and raises unless each has enough of it free."""
+        for endpoint, status in zip(endpoints, await self._statuses(endpoints), strict=True):
+            try:  # only etcd 3.6 and later have it in the status
+                quota = status.dbSizeQuota or await self._connection.metric("etcd_server_quota_backend_bytes", endpoint)
+            except ReplicationError as error:
+                log(f"Cannot check the quota: make sure that {FREE_QUOTA_BYTES >> 20} MiB of it are free. {error}")
+            else:
+                self._quotas[endpoint] = int(quota)
+        await self._require_free_quota()
+
+    async def _require_free_quota(self) -> None:
+        for (endpoint, quota), status in zip(self._quotas.items(), await self._statuses(self._quotas), strict=True):
+            if 0 < quota < status.dbSize + FREE_QUOTA_BYTES:
+                raise ReplicationError(
+                    f"etcd at {endpoint} has {max(0, quota - status.dbSize)} bytes of its quota free, and needs "
+                    f"{FREE_QUOTA_BYTES}, since a NOSPACE alarm would end the freeze: "
+                    "compact and defragment it, or raise its --quota-backend-bytes"
+                )
+
+    async def _statuses(self, endpoints: Iterable[str]) -> list[rpc.StatusResponse]:
+        call = partial(self._connection.call, api.STATUS, rpc.StatusRequest())
+        return await together(*(retried(partial(call, endpoint=endpoint)) for endpoint in endpoints))
+
     async def _status(self, endpoint: str) -> rpc.StatusResponse | None:
         try:
             return await self._connection.call(api.STATUS, rpc.StatusRequest(), endpoint=endpoint)
@@ -181,8 +230,12 @@ class Etcd:
 
     async def freeze(self, attempt: Attempt) -> Description:
         """Stops writes with a CORRUPT alarm, and returns the final description with the leases."""
+        users = await retried(self._auth_status)
         await self._alarm(rpc.AlarmRequest.ACTIVATE, attempt)
         final = await self.describe()
+        if final.users != users:
+            raise ReplicationError(USERS_CHANGED)
+        await self._require_free_quota()
         final.leases.extend(await retried(self._leases))
         return final
 
@@ -204,8 +257,8 @@ class Etcd:
         return leases
 
     def is_frozen(self, description: Description, attempt: Attempt) -> bool:
-        """Whether this attempt, and no other, has stopped the source's writes."""
-        return corrupt_alarms(description) == [attempt.id]
+        """Whether this attempt, and no other, has stopped the source's writes. Any other alarm may have replaced it."""
+        return len(description.alarms) == 1 and corrupt_alarms(description) == [attempt.id]
 
     async def thaw(self, attempt: Attempt) -> None:
         """Disarms the attempt's alarm, and no other."""
@@ -240,6 +293,10 @@ async def _has_operator_service(connection: Connection, endpoint: str | None = N
             raise
         return False
     return True
+
+
+def _host(endpoint: str) -> str:
+    return parse_endpoint(endpoint).address.rpartition(":")[0]
 
 
 def _next_starts(events: Events) -> range:

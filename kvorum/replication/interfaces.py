@@ -63,8 +63,8 @@ class Connection(Protocol):
     async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
         """A unary call, which may be delivered more than once."""
 
-    def watch(self, path: str, request: WatchCreateRequest) -> AsyncGenerator[bytes]:
-        """The serialized responses of one watch. It ends only with an error."""
+    def watch(self, path: str, request: WatchCreateRequest, *, endpoint: str | None = None) -> AsyncGenerator[bytes]:
+        """The serialized responses of one watch. It ends only with an error. At an `endpoint` it needs no leader."""
 
     def in_keyspace(self, keyspace_id: int) -> Connection:
         """The operator service of a named keyspace, over the same connections."""
@@ -75,7 +75,7 @@ class Connection(Protocol):
     async def snapshot_users(self) -> Users:
         """The users and roles in a new snapshot."""
 
-    async def metric(self, name: str) -> float:
+    async def metric(self, name: str, endpoint: str | None = None) -> float:
         """The value of a member's metric."""
 
     async def listens(self, endpoint: str) -> bool:

@@ -3,31 +3,55 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description, Settings
+from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, ChangeRequest, Description, Settings
 from kvorum.replication import recovery
 from kvorum.replication.catalog import SERVING, Keyspaces, already_exists
 from kvorum.replication.cutover import Cutover, Options
 from kvorum.replication.follow import Follower
 from kvorum.replication.importing import Importer
-from kvorum.replication.interfaces import Diverged, ReplicationError, cancel
+from kvorum.replication.interfaces import Diverged, Fenced, ReplicationError, cancel
 from kvorum.replication.keyspace import state_name
+from kvorum.replication.recovery import frozen_notice
 from kvorum.replication.seed import seeded, verified
 
 
 class Move:
     """One run of `keyspace move`. It continues after any step of an earlier run."""
 
-    def __init__(self, source: Keyspaces, importer: Importer, freeze_timeout_s: float) -> None:
+    def __init__(self, source: Keyspaces, importer: Importer, freeze_timeout_s: float, abort_command: str = "") -> None:
         self._source = source
         self._importer = importer
         self._target, self._name, self._host = importer.target, importer.name, importer.host
-        self._options = Options(freeze_timeout_s, None, copies_settings=True)
+        abort_command = abort_command or f"kvorumctl keyspace move {self._name} --abort"
+        self._options = Options(freeze_timeout_s, None, copies_settings=True, abort_command=abort_command)
+        self._found_frozen = False
+        """An earlier run has frozen the source, and no cutover of this run has taken that over."""
         self.pause_s: float | None = None
 
     async def run(self, *, keep_source: bool) -> Description:
         """Returns the active copy at the target."""
-        here, there = await self._source.catalog(self._name), await self._target.catalog(self._name)
+        with self._reporting_freeze():
+            return await self._run(keep_source)
+
+    @contextmanager
+    def _reporting_freeze(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            if self._found_frozen:
+                self._host.log(frozen_notice(self._options.abort_command))
+            raise
+
+    async def _source_catalog(self) -> Catalog:
+        here = await self._source.catalog(self._name)
+        self._found_frozen = any(one.entry.state == CatalogEntry.FROZEN for one in here.keyspaces)
+        return here
+
+    async def _run(self, keep_source: bool) -> Description:
+        here, there = await self._source_catalog(), await self._target.catalog(self._name)
         sources = {one.entry.id: one.entry for one in here.keyspaces}
         if (
             any(one.entry.id in sources for one in there.keyspaces)
@@ -55,15 +79,23 @@ class Move:
 
         If the keyspace has moved to a third cluster meanwhile, that cluster is the source.
         """
-        if await self._target.copies(self._name, *SERVING):
-            raise ReplicationError("cannot abort: the keyspace is active at the target. Run the move again to finish")
-        await self._discard_unfinished(await self._origin())
-        _require_unfrozen(await self._origin())
+        with self._reporting_freeze():
+            await self._source_catalog()
+            if await self._target.copies(self._name, *SERVING):
+                self._found_frozen = False
+                raise ReplicationError(
+                    "cannot abort: the keyspace is active at the target. Run the move again to finish"
+                )
+            await self._discard_unfinished(await self._origin())
+            _require_unfrozen(await self._origin())
 
     async def _discard_unfinished(self, origin: CatalogEntry) -> None:
         for entry in await self._target.copies(self._name, CatalogEntry.REPLICA, CatalogEntry.IMPORTING):
             if entry.lineage == origin.lineage:
-                await self._discard(origin, entry)
+                try:
+                    await self._discard(origin, entry)
+                except Fenced:  # by a delayed request of the interrupted run
+                    await self._discard(origin, entry)
 
     async def _origin(self) -> CatalogEntry:
         origin = (await self._source.find(self._name)).entry
@@ -103,6 +135,7 @@ class Move:
             except (ReplicationError, asyncio.CancelledError):
                 try:
                     await self._discard(origin, replica)
+                    self._host.log("Undid the move: the keyspace is served by its source")
                 except ReplicationError as error:
                     self._host.log(f"The move is unfinished: {error}. Run it again, with or without --abort")
                 raise
@@ -122,6 +155,7 @@ class Move:
     async def _cut_over(self, origin: CatalogEntry, replica: CatalogEntry) -> Description:
         source, target = self._source.connection.in_keyspace(origin.id), self._target.open(replica)
         cutover = Cutover(source, target, self._host, self._options)
+        self._found_frozen = False
         moved = await cutover.run()
         self.pause_s = cutover.pause_s
         return moved

@@ -110,12 +110,19 @@ class Cluster:
             return Interrupted(text, status)
         return ReplicationError(text, status)
 
-    async def watch(self, path: str, request: WatchCreateRequest) -> AsyncGenerator[bytes]:
+    async def watch(
+        self, path: str, request: WatchCreateRequest, *, endpoint: str | None = None
+    ) -> AsyncGenerator[bytes]:
         """See `Connection`."""
+        core = self._core
         try:
-            stream = await self._core.stream(self._prefix + path)
+            if endpoint is None:
+                stream = await core.stream(self._prefix + path)
+            else:
+                await core.log_in(core.timeout_s)
+                stream = core.channel(endpoint).stream(self._prefix + path, {"token": core.token} if core.token else {})
         except EtcdError as error:
-            raise self._failed(error, self._core.current) from None
+            raise self._failed(error, core.current) from None
         try:
             await stream.send(WatchRequest(create_request=request).SerializeToString())
             while (response := await stream.read()) is not None:
@@ -146,9 +153,9 @@ class Cluster:
         async with self.snapshot() as file:
             return file.users
 
-    async def metric(self, name: str) -> float:
+    async def metric(self, name: str, endpoint: str | None = None) -> float:
         """See `Connection`."""
-        address = self._core.current
+        address = endpoint or self._core.current
         try:
             samples = await asyncio.to_thread(read_metrics, address, http_context(self._tls), METRICS_TIMEOUT_S)
         except OSError as error:

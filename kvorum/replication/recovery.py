@@ -10,6 +10,11 @@ from kvorum.replication.interfaces import IN_PROGRESS, Connection, Interrupted, 
 from kvorum.replication.keyspace import Keyspace, state_name
 
 
+def frozen_notice(abort_command: str) -> str:
+    """For every exit that may leave the source frozen."""
+    return f"The source may still be frozen, and then rejects all writes. To return to it, run:\n  {abort_command}"
+
+
 def in_phase(attempt: Attempt, phase: Attempt.Phase) -> Callable[[CatalogEntry], bool]:
     """A test of whether an entry records this phase of the attempt."""
     return lambda entry: (entry.attempt.id, entry.attempt.phase) == (attempt.id, phase)
@@ -47,13 +52,25 @@ def _require_abortable(entry: CatalogEntry) -> None:
         raise ReplicationError(f"cannot abort: the cluster at --endpoints is {state_name(entry)}, not a replica")
 
 
-async def abort(connection: Connection, target: Keyspace) -> bool:
-    """Aborts the replica's latest attempt. Returns whether it has made any."""
+async def abort(connection: Connection, target: Keyspace, on_failure: Callable[[], None] = lambda: None) -> bool:
+    """Aborts the replica's latest attempt. Returns whether it has made any.
+
+    `on_failure` is called if an error may leave the source frozen.
+    """
     entry = (await target.describe()).entry
     _require_abortable(entry)
-    attempt = entry.attempt
-    if not attempt.id:
+    if not entry.attempt.id:
         return False
+    try:
+        await _abort(connection, target, entry)
+    except BaseException:
+        on_failure()
+        raise
+    return True
+
+
+async def _abort(connection: Connection, target: Keyspace, entry: CatalogEntry) -> None:
+    attempt = entry.attempt
     try:
         source = await source_of(connection, attempt)
     except Interrupted as error:
@@ -67,7 +84,6 @@ async def abort(connection: Connection, target: Keyspace) -> bool:
     now = (await target.describe()).entry
     if attempt.phase in IN_PROGRESS and now.state == CatalogEntry.REPLICA and now.replicator == entry.replicator:
         await target.change(now, ChangeRequest.CLAIM, lambda _: True)  # the next replicator need not wait
-    return True
 
 
 async def freezing_attempts(source: Source) -> list[Attempt]:

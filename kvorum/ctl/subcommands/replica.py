@@ -7,12 +7,12 @@ import os
 import stat
 import sys
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
 from functools import partial
 
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, reason
 from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.subcommands.operator import Run, agrees, log, operator_command, show_progress
+from kvorum.ctl.subcommands.replica_shell import command_line, run_stop_command, stop_command_problem
 from kvorum.ctl.text.replica_status import lines, losses, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.replication import recovery
@@ -75,8 +75,15 @@ async def cutover(run: Run) -> None:
     """Runs `replica cutover`."""
     hook, timeout_s = run.given["stop-source"], run.freeze_timeout_s
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
-    stop = partial(_run_hook, hook) if hook else _prompt_for_stop if can_prompt else None
-    move = Cutover(await run.source(), await run.target(), run.host, Options(timeout_s, stop, bool(hook)))
+    stop = partial(run_stop_command, hook) if hook else _prompt_for_stop if can_prompt else None
+    options = Options(
+        timeout_s,
+        stop,
+        stop_is_required=bool(hook),
+        stop_problem=stop_command_problem(hook) if hook else "",
+        abort_command=command_line(run, "replica", "abort"),
+    )
+    move = Cutover(await run.source(), await run.target(), run.host, options)
     if run.given["dry-run"]:
         source, replica, verified = await move.dry_run()
         revision, behind = replica.header.revision, source.header.revision - replica.header.revision
@@ -92,19 +99,6 @@ async def cutover(run: Run) -> None:
         f"The replica is active at revision {promoted.header.revision}, epoch {promoted.entry.epoch}{pause}\n",
         {**status_of(promoted, run.host.now_ms()), "pause_seconds": move.pause_s},
     )
-
-
-async def _run_hook(command: str, endpoints: Sequence[str]) -> None:
-    log(f"Stopping etcd at {', '.join(endpoints)}")
-    process = await asyncio.create_subprocess_shell(command, stdout=sys.stderr)
-    try:
-        code = await process.wait()
-    except asyncio.CancelledError:
-        with suppress(ProcessLookupError):
-            process.terminate()
-        raise
-    if code:
-        raise ReplicationError(f"the --stop-source command failed with exit status {code}")
 
 
 async def _prompt_for_stop(endpoints: Sequence[str]) -> None:
@@ -131,8 +125,12 @@ async def abort(run: Run) -> None:
             return
         if not attempts:
             raise CommandFailed("the source is not frozen by a cutover")
-    aborted = await recovery.abort(connection, await run.target())
+    aborted = await recovery.abort(connection, await run.target(), partial(_log_frozen, run))
     run.session.write("The cutover is aborted\n" if aborted else "No cutover is in progress\n")
+
+
+def _log_frozen(run: Run) -> None:
+    log(recovery.frozen_notice(command_line(run, "replica", "abort")))
 
 
 async def _can_decide(target: Awaitable[Keyspace], attempt_ids: list[int]) -> bool:

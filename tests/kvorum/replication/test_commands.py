@@ -60,6 +60,8 @@ BAD_KVORUM = [
 BAD_ETCD = [
     ("CORRUPT alarm", lambda world: world.source.alarms.add(1)),
     ("member lost is unreachable", lambda world: world.source.members.append(rpc.Member(ID=2, name="lost"))),
+    ("NOSPACE alarm: resolve", lambda world: setattr(world.source, "no_space", True)),
+    ("has 1000 bytes of its quota free", lambda world: setattr(world.source, "size_bytes", (2 << 30) - 1000)),
     ("is a proxy", lambda world: world.source.members[0].ClearField("ID")),
 ]
 

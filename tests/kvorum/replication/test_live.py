@@ -2,9 +2,13 @@
 
 import json
 import os
+import shlex
 import subprocess
 from contextlib import closing, contextmanager
+from pathlib import Path
+from queue import SimpleQueue
 
+import grpc
 import pytest
 
 from kvorum import Client, EtcdError, Put
@@ -12,9 +16,10 @@ from kvorum.client import api
 from kvorum.ctl.metrics import read_metrics, total
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
+from kvorum.methods import KEEP_ALIVE
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind
-from loadtest.harness.replicas import replica_command, root_client, running_replica
+from loadtest.harness.replicas import replica_command, root_client, running_replica, tool
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.servers import start_kvorum_cluster
 
@@ -69,10 +74,15 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
                 assert "root role" in ctl(replica, "status", f"--user=app:{PASSWORD}", code=1)
                 assert "not a replica" in ctl(etcd, "status", code=1)
 
-                assert "exit status 3" in ctl(replica, "cutover", "--stop-source=exit 3", source=etcd, code=1)
+                typo = ctl(replica, "cutover", "--stop-source=./stpo", "--dry-run", source=etcd, code=1)
+                assert '"./stpo" does not exist' in typo
+                failed = ctl(replica, "cutover", "--stop-source=exit 3", source=etcd, code=1)
+                assert "exit status 3" in failed and "frozen" in failed and f":{PASSWORD}" not in failed
                 with pytest.raises(EtcdError, match="corrupt"):
                     old.put("rejected", "1")
-                ctl(replica, "abort", source=etcd)
+                (abort,) = (shlex.split(line) for line in failed.splitlines() if line.startswith("  kvorumctl "))
+                passwords = [f"--password={PASSWORD}", f"--source-password={PASSWORD}"]
+                subprocess.run([tool(abort[0]), *abort[1:], *passwords], check=True, timeout=60)
                 old.put("app/last", "1")
                 expected = old.hash_keys().hash
 
@@ -83,6 +93,39 @@ def test_migration_from_etcd_with_mtls_and_users(tmp_path):
                     assert (new.hash_keys().hash, granted_ttls(new)) == (expected, [700, 800])
                 with Client(replica.addresses, tls=replica.tls, user="app", password="changed") as app:
                     assert app.get("app/last").value == b"1"
+
+
+@pytest.mark.full
+def test_etcd_renews_no_lease_after_the_promotion_when_stopped_gracefully(tmp_path):
+    """etcd 3.7 (KVORUM_REFERENCE) drains for 7 s. 3.5.1 does not, and has its quota only in its metrics."""
+    with closing(SecureCluster(tmp_path, {"quota-backend-bytes": str(20 << 20)}, kind=Kind.REFERENCE, size=1)) as etcd:
+        etcd.start()
+        etcd.enable_auth({})
+        files = (Path(file).read_bytes() for file in (etcd.tls.ca, etcd.tls.key, etcd.tls.certificate))
+        to = grpc.secure_channel(etcd.addresses[0], grpc.ssl_channel_credentials(*files))
+        with to, root_client(etcd) as old, running_replica(etcd) as replica:
+            old.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=600))
+            for number in range(5):
+                revision = old.put("large", str(number) * (1 << 20)).revision
+            wait_until(lambda: old.status().db_size > 5 << 20, "etcd to commit")
+            assert "of its quota free" in ctl(replica, "cutover", "--dry-run", source=etcd, code=1)
+            etcd.members[0].kill()
+            etcd.members[0].flags["quota-backend-bytes"] = "0"
+            etcd.start()
+
+            requests, renewal = SimpleQueue(), rpc.LeaseKeepAliveRequest(ID=7).SerializeToString()
+            responses = to.stream_stream(KEEP_ALIVE)(iter(requests.get, None))
+            try:
+                requests.put(renewal)
+                next(responses)
+                stop = f"--stop-source=kill -TERM {etcd.members[0].pid}"
+                assert f"active at revision {revision}" in ctl(replica, "cutover", stop, source=etcd)
+                requests.put(renewal)
+                with pytest.raises(grpc.RpcError):
+                    next(responses)
+            finally:
+                requests.put(None)
+            etcd.members[0].wait_ended()
 
 
 def test_standby_cutover_and_forced_promotion():

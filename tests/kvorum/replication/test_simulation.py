@@ -24,6 +24,7 @@ async def abort_all(world):
 
 async def finish(world, abort_first):
     """Recovers as the manual says. Delayed requests arrive again after each command."""
+    world.changes_users = isinstance(world.source, Kvorum)  # at etcd, a change near the freeze aborts the cutover
     if not any(replica.active for replica in world.replicas):
         if abort_first:
             await abort_all(world)
@@ -50,6 +51,9 @@ async def faulty_cutover(kind, seed, faults, abort_first=False):
     world = World(kind, seed)
     process = Process(world, faults)
     await ended(process.cutover())
+    is_frozen = world.source.running and not world.source.writable and not world.replica.active
+    if is_frozen and not process.crashed:
+        assert "kvorumctl replica abort" in process.log[-1], "the exit does not mention the freeze"
     await finish(world, abort_first)
     return process.calls
 

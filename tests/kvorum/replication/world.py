@@ -147,7 +147,15 @@ class Etcd(Store):
     def __init__(self, cluster_id):
         super().__init__(cluster_id)
         self.alarms = set()
-        self.members = [rpc.Member(ID=1, clientURLs=["member"])]
+        self.no_space = False
+        """As in etcd 3.5, this alarm replaces the others."""
+        self.quota_bytes = 2 << 30
+        self.size_bytes = 0
+        self.members = [rpc.Member(ID=1, clientURLs=["member"], peerURLs=["member:2380"])]
+        self.closed_ports = set()
+        """The listeners that a graceful shutdown has closed so far."""
+        self.serves_streams = True
+        """At the endpoint "member"."""
 
     @property
     def active(self):
@@ -168,10 +176,11 @@ class Etcd(Store):
     def Alarm(self, request):
         if request.action != request.GET:
             (self.alarms.add if request.action == request.ACTIVATE else self.alarms.discard)(request.memberID)
-        return rpc.AlarmResponse(alarms=[rpc.AlarmMember(memberID=one, alarm=rpc.CORRUPT) for one in self.alarms])
+        alarms = [rpc.AlarmMember(memberID=one, alarm=rpc.CORRUPT) for one in self.alarms]
+        return rpc.AlarmResponse(alarms=alarms + [rpc.AlarmMember(memberID=1, alarm=rpc.NOSPACE)] * self.no_space)
 
     def Status(self, _request):
-        return rpc.StatusResponse(header=self.header, leader=1, dbSizeInUse=self.revision)
+        return rpc.StatusResponse(header=self.header, leader=1, dbSize=self.size_bytes, dbSizeInUse=self.revision)
 
     def AuthStatus(self, _request):
         return rpc.AuthStatusResponse(authRevision=self.auth_revision)
@@ -205,6 +214,7 @@ class World:
         self.clusters = [self.source, *self.replicas]
         self.source.leases[100] = 60
         self.busy = True
+        self.changes_users = True
         self.violations = []
         self.delayed = []
         self._serving = self.source
@@ -236,7 +246,7 @@ class World:
             if not cluster.leases.pop(lease := self.random.randint(1, 3), None):
                 cluster.leases[lease] = self.random.randint(5, 99)
         elif draw < 0.95:
-            cluster.auth_revision += 1
+            cluster.auth_revision += self.changes_users
         else:
             cluster.compacted = max(cluster.compacted, min(one.revision for one in self.clusters))
 
@@ -335,8 +345,17 @@ class Wire:
             raise Interrupted("timed out")
         return reply
 
-    async def watch(self, _path, request):
+    async def watch(self, _path, request, endpoint=None):
         cluster, start = self._cluster, request.start_revision
+        if endpoint is not None:
+            if not await self.listens(endpoint):
+                raise Interrupted("connection refused")
+            yield rpc.WatchResponse(created=True).SerializeToString()
+            while cluster.revision < start and cluster.running and cluster.serves_streams:
+                await asyncio.sleep(0.05)
+            if cluster.revision < start:
+                raise Interrupted("connection reset")
+            yield b"".join(cluster.history[start - 2 :])
         while True:
             await self._latency()
             if not cluster.running:
@@ -357,6 +376,12 @@ class Wire:
         await self._latency()
         return Users(revision=self._cluster.auth_revision)
 
-    async def listens(self, _endpoint):
+    async def metric(self, name, _endpoint=None):
+        assert name == "etcd_server_quota_backend_bytes"
+        if self._cluster.quota_bytes is None:
+            raise Interrupted("cannot read /metrics")
+        return self._cluster.quota_bytes
+
+    async def listens(self, endpoint):
         await self._latency()
-        return self._cluster.running
+        return self._cluster.running and endpoint not in self._cluster.closed_ports
