@@ -98,6 +98,10 @@ class Etcd:
         description.users.CopyFrom(await self._auth_status())
         return description
 
+    async def auth_status(self) -> Users:
+        """The auth revision, and whether authentication is enabled. The call is an entry in etcd's Raft log."""
+        return await retried(self._auth_status)
+
     async def _auth_status(self) -> Users:
         try:
             status = await self._connection.call(api.AUTH_STATUS, rpc.AuthStatusRequest())
@@ -121,10 +125,24 @@ class Etcd:
         return await self._connection.snapshot_users()
 
     async def hash(self, revision: int) -> rpc.HashKVResponse:
-        """HashKV, which scans the store."""
-        reply = await self._connection.call(api.HASH_KV, rpc.HashKVRequest(revision=revision), timeout=None)
+        """HashKV, which scans the store and stalls that member's writes, so a follower computes it if possible."""
+        call, member = self._connection.call, await self._follower()
+        reply = await call(api.HASH_KV, rpc.HashKVRequest(revision=revision), endpoint=member, timeout=None)
         self._compacted = max(self._compacted, reply.compact_revision)  # a Range cannot detect 0 or 1
         return reply
+
+    async def _follower(self) -> str | None:
+        """A configured endpoint of a voter that is not the leader, and has applied all earlier writes."""
+        endpoints = self._connection.endpoints
+        if len(endpoints) == 1:
+            return None
+        for endpoint, status in zip(endpoints, await together(*map(self._status, endpoints)), strict=True):
+            if status is not None and not status.isLearner and status.leader not in (0, status.header.member_id):
+                with suppress(Interrupted):  # the next one may work
+                    request = rpc.RangeRequest(key=b"\0", count_only=True)
+                    await self._connection.call(api.RANGE, request, endpoint=endpoint)
+                    return endpoint
+        return None
 
     async def watch(self, start: int) -> AsyncGenerator[Events]:
         """All events from a revision on. Responses may overlap.
@@ -230,7 +248,7 @@ class Etcd:
 
     async def freeze(self, attempt: Attempt) -> Description:
         """Stops writes with a CORRUPT alarm, and returns the final description with the leases."""
-        users = await retried(self._auth_status)
+        users = await self.auth_status()
         await self._alarm(rpc.AlarmRequest.ACTIVATE, attempt)
         final = await self.describe()
         if final.users != users:

@@ -39,6 +39,8 @@ class Follower:
         self.claim: Claim | None = None
         """None while it does not write to the replica."""
         self.interruptions = 0
+        self.expects_takeover = False
+        """Set when this process starts a cutover. The run then ends silently with its claim."""
 
     async def run(self) -> None:
         """Returns after the promotion. An unreachable cluster is an error only at the start, where it may be a typo."""
@@ -58,6 +60,8 @@ class Follower:
                     started = True
                     await self._hold(source, pair)
             except Fenced:
+                if self.expects_takeover:
+                    return
                 self._host.log("Another command has taken over the replica")
             except Interrupted as error:
                 if not started:

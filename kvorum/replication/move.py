@@ -148,6 +148,7 @@ class Move:
             await asyncio.wait([following, ready], return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 following.result()
+            follower.expects_takeover = True
             return await self._cut_over(origin, replica)  # it fences the follower
         finally:
             await cancel([following, ready])

@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from kvorum.pb.operator_pb2 import Changes, Description, Progress
 from kvorum.replication.checks import Pair, auth_version, compare_hashes, require_source
 from kvorum.replication.claim import Claim
-from kvorum.replication.etcd import Source
+from kvorum.replication.etcd import Etcd, Source
 from kvorum.replication.interfaces import RETRY_S, Host, Interrupted, alongside, retried
 from kvorum.replication.pipeline import Pipeline
 
@@ -19,6 +19,10 @@ T = TypeVar("T")
 POLL_S: Final = 0.2
 """The resolution of the measured lag."""
 USERS_POLL_S: Final = 2.0
+ETCD_USERS_POLL_S: Final = 10.0
+"""Each poll adds an entry to etcd's Raft log."""
+ETCD_VERIFY_S: Final = 3600.0
+"""The pause between hashes of etcd while no event can have been lost. Each stalls the writes of a member."""
 STALLED_S: Final = 60.0
 """A watch that is behind and delivers nothing for this long is opened again."""
 SAMPLES: Final = 20_000
@@ -40,6 +44,7 @@ class Session:
         self._auth = auth_version(pair.replica.users)
         self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES)
         self._now = asyncio.get_running_loop().time
+        self._verified_at = 0.0
         self._intact = 0
         """The replica is known to equal the source up to this revision; 0 before the session's first verification."""
         if pair.verified is not None:
@@ -55,9 +60,12 @@ class Session:
 
     async def _follow_compactions(self) -> NoReturn:
         claim, not_before = self._claim, 0.0
+        interval_s = ETCD_VERIFY_S if isinstance(self._source, Etcd) else 0.0
         while True:
             await self.compact(self._latest.compact_revision)
             due = not self._intact or claim.compact_revision > claim.progress.verified_compact_revision
+            if self.is_intact(self._latest) and self._now() < self._verified_at + interval_s:
+                due = False
             # The scan would slow down the catch-up.
             if due and claim.revision >= self._first.header.revision and (began := self._now()) >= not_before:
                 await self._try_verify()
@@ -66,8 +74,12 @@ class Session:
 
     async def _follow_users(self) -> NoReturn:
         while True:
-            await self.copy_users(await self._source.describe())
-            await asyncio.sleep(USERS_POLL_S)
+            if isinstance(self._source, Etcd):
+                await self.copy_users(Description(users=await self._source.auth_status()))
+                await asyncio.sleep(ETCD_USERS_POLL_S)
+            else:
+                await self.copy_users(await self._source.describe())
+                await asyncio.sleep(USERS_POLL_S)
 
     async def _track(self) -> NoReturn:
         revision, moved_at = 0, self._now()
@@ -145,7 +157,7 @@ class Session:
         return match is not None
 
     def _record(self, match: Progress) -> None:
-        self._intact = max(self._intact, match.verified_revision)
+        self._intact, self._verified_at = max(self._intact, match.verified_revision), self._now()
         progress = self._claim.progress
         progress.verified_compact_revision = progress.verified_hash = 0  # a merge skips zeros
         progress.MergeFrom(match)

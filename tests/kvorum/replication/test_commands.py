@@ -96,7 +96,7 @@ async def test_a_second_follower_takes_over_only_from_a_dead_one(kind):
     second.follow()
     await asyncio.sleep(4)
     world.busy = False
-    await asyncio.sleep(3)
+    await asyncio.sleep(11)
     assert (world.replica.history, world.replica.auth_revision) == (world.source.history, world.source.auth_revision)
 
 

@@ -116,6 +116,33 @@ def test_a_crash_at_every_step_over_the_quota(clusters):
     sweep(clusters, faulty_move_over_quota, "crash")
 
 
+def test_move_does_not_report_its_own_cutover_as_a_takeover(clusters):
+    async def scenario(seed):
+        world = Tenants(clusters, seed)
+        world.is_disturbed = False
+        mover = Mover(world, world.source, world.targets[0])
+        await mover.move()
+        await world.finish(world.targets[0])
+        return mover.log
+
+    for seed in range(5):
+        log = "\n".join(simulate(scenario(seed)))
+        assert "Another command" not in log and "Waiting for a cutover" not in log
+
+
+def test_failed_abort_of_a_frozen_move_prints_the_abort_command(clusters):
+    async def scenario():
+        world = Tenants(clusters, 0)
+        world.is_disturbed = False
+        await crash_after(world, world.targets[0], ChangeRequest.SEAL)
+        mover = Mover(world, world.source, world.targets[0], {2: "signal"})
+        await ended(mover.abort())
+        await recover(world, abort_first=True)
+        return mover.log
+
+    assert f"kvorumctl keyspace move {NAME} --abort" in simulate(scenario())[-1]
+
+
 async def race(clusters, seed):
     world = Tenants(clusters, seed)
     draw = world.random
