@@ -64,6 +64,9 @@ def read_config_file(path: str, read_file: Callable[[str], bytes]) -> tuple[dict
                 raise CheckFailed(f"{key} is set more than once in the configuration file")
             notes.append(Note(Level.WARN, "duplicate key in the configuration file; using the last value", fields))
         given[name] = _read(key, name, value)
+    if not given:
+        text = "the configuration file has no settings; starting a default member without TLS"
+        notes.append(Note(Level.WARN, text, {"path": path}))
     # Unlike the command line, the file may omit the advertised client URLs, and a validity of 0 means the default.
     given.setdefault("advertise-client-urls", ())
     if given.get("self-signed-cert-validity") == 0:

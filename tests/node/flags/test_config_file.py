@@ -167,6 +167,12 @@ class TestFile:
     def test_an_empty_file(self) -> None:
         assert config("--config-file=f.yml", files=from_file("")).name == "default"
 
+    @pytest.mark.parametrize("text", ["", "# a comment\n", "{}", "name:\n", "client-transport-security:\n", "name: a"])
+    def test_file_without_settings_logs_a_warning(self, text: str) -> None:
+        result = run("--config-file=f.yml", files=from_file(text))
+        warned = [note for note in result.notes if note.level is Level.WARN and "has no settings" in note.msg]
+        assert len(warned) == (text != "name: a")
+
     def test_a_bad_url_is_told_without_the_log(self) -> None:
         result = run("--config-file=f.yml", files=from_file("listen-client-urls: foo://x\n"))
         assert isinstance(result, Exit)
