@@ -41,6 +41,7 @@ SERIES: Final[dict[str, Series]] = {
     "kvorum_grpc_proxy_client_connections": Series(False, "Open client connections"),
     "kvorum_grpc_proxy_client_received_bytes_total": Series(True, "Bytes received from clients"),
     "kvorum_grpc_proxy_client_sent_bytes_total": Series(True, "Bytes sent to clients"),
+    "kvorum_log_dropped_lines_total": Series(True, "Log lines dropped because the output was full or closed"),
     "kvorum_grpc_proxy_workers": Series(False, "Worker processes that reported metrics"),
     "kvorum_grpc_proxy_tenant_requests_total": Series(True, "Requests received from a tenant", ("tenant",)),
     "kvorum_grpc_proxy_tenant_refused_total": Series(True, "Tenant requests rejected by a limit", ("tenant", "limit")),

@@ -35,6 +35,7 @@ from kvorum.proxy.worker_metrics import WorkerMetrics
 from kvorum.runtime import malloc
 from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
+from kvorum.telemetry.log_output import dropped_lines
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.server import Server
 from kvorum.wire.tls import Reloadable
@@ -165,6 +166,7 @@ class Proxy:
         return {
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving),
+            "kvorum_log_dropped_lines_total": dropped_lines(),
             "kvorum_grpc_proxy_client_connections": self.server.connections_open,
             "kvorum_grpc_proxy_client_received_bytes_total": self.server.bytes_received,
             "kvorum_grpc_proxy_client_sent_bytes_total": self.server.bytes_sent,

@@ -10,11 +10,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
+from functools import partial
 from types import FrameType
 from typing import Final
 
 import orjson
 
+from kvorum.telemetry.log_output import Output
 from kvorum.telemetry.log_rotation import RotatingFile, Rotation
 
 
@@ -77,8 +79,8 @@ class Logger:
     """Writes lines at or above its level.
 
     `clock` gives nanoseconds since the epoch. After 100 lines of one level and message within a second only every
-    100th is written; a fatal one always is. A write that fails (full disk, closed pipe) loses the line and nothing
-    else: a member must not end because nobody reads its log.
+    100th is written; a fatal one always is. A write that fails (full disk, closed or full pipe) loses the line and
+    nothing else: a member must not stop because nobody reads its log.
     """
 
     def __init__(
@@ -92,6 +94,9 @@ class Logger:
         self._second_text = ""
         self._zone_text = ""
         self._counts: dict[tuple[Level, str], int] = {}
+        for sink in sinks:
+            if isinstance(sink, _OutputSink):
+                sink.report_drops(partial(_drop_warning, self._encode))
 
     @classmethod
     def open(cls, settings: LogSettings) -> "Logger":
@@ -197,15 +202,33 @@ def _open_sink(output: str, rotation: Rotation | None) -> Sink:
     return _file_sink(os.open(output, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644))
 
 
-def _file_sink(fd: int) -> Sink:
-    def write(_level: Level, line: bytes) -> None:
-        try:
-            while line:
-                line = line[os.write(fd, line) :]
-        except OSError:
-            return  # a logging failure cannot be logged
+class _OutputSink:
+    """A Sink that never blocks. `frame` adds the output's own framing to a line."""
 
-    return write
+    def __init__(self, fd: int, frame: Callable[[Level, bytes], bytes] = lambda _level, line: line) -> None:
+        self._output = Output(fd)
+        self._frame = frame
+
+    def __call__(self, level: Level, line: bytes) -> None:
+        self._output.write(self._frame(level, line))
+
+    def report_drops(self, line_for: Callable[[int], bytes]) -> None:
+        """`line_for` encodes the warning about a number of dropped lines."""
+        frame = self._frame
+        self._output.report = lambda count: frame(Level.WARN, line_for(count))
+
+
+def _file_sink(fd: int) -> Sink:
+    return _OutputSink(fd)
+
+
+def _drop_warning(encode: Callable[[Level, str, str, str, dict[str, object]], bytes], count: int) -> bytes:
+    """It is written at any log level."""
+    second, micros = divmod(time.time_ns() // 1000, 1_000_000)
+    text, zone = _second_texts(second)
+    caller = f"telemetry/log.py:{sys._getframe().f_lineno}"
+    fields: dict[str, object] = {"count": count, "pid": os.getpid()}
+    return encode(Level.WARN, f"{text}.{micros:06d}{zone}", caller, "dropped log lines", fields)
 
 
 def _journal_sink(path: str) -> Sink:
@@ -216,14 +239,10 @@ def _journal_sink(path: str) -> Sink:
     except OSError:
         journal.close()
         raise
-    fd = journal.detach()
 
-    def write(level: Level, line: bytes) -> None:
+    def frame(level: Level, line: bytes) -> bytes:
         text = line[:-1]
         head = b"PRIORITY=%d\nSYSLOG_IDENTIFIER=kvorum\nMESSAGE\n" % _JOURNAL_PRIORITY[level]
-        try:
-            os.write(fd, head + len(text).to_bytes(8, "little") + text + b"\n")
-        except OSError:
-            return
+        return head + len(text).to_bytes(8, "little") + text + b"\n"
 
-    return write
+    return _OutputSink(journal.detach(), frame)

@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvorum.telemetry.log_output import count_dropped_line
+
 MEGABYTE: Final = 1 << 20
 DAY_S: Final = 86_400
 
@@ -101,7 +103,7 @@ class RotatingFile:
                 while line:
                     line = line[os.write(self._fd, line) :]
             except OSError:
-                return  # a logging failure cannot be logged
+                count_dropped_line()  # a logging failure cannot be logged
             finally:
                 if locked:
                     fcntl.flock(self._fd, fcntl.LOCK_UN)

@@ -8,6 +8,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind
+from kvorum.telemetry.log_output import dropped_lines
 
 States = dict[int, dict[str, Any]]
 """State reports by process. A process that did not respond in time is missing."""
@@ -58,7 +59,9 @@ class StateQueries:
 
 
 def answer(frame: Frame, state: dict[str, Any]) -> bytes:
-    """The STATE payload in response to a STATE_ASK."""
+    """The STATE payload in response to a STATE_ASK. It adds the metrics that every process has."""
+    if "metrics" in state:
+        state = state | {"metrics": state["metrics"] | {"kvorum_log_dropped_lines_total": dropped_lines()}}
     return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_ASK.size] + orjson.dumps(state)
 
 

@@ -279,6 +279,7 @@ _FRONT: Final = (
 )
 
 _MEMBER: Final = (
+    _counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
     _gauge("etcd_cluster_version", "Cluster version, as a label.", "cluster_version"),
     _gauge("etcd_server_version", "etcd API version that this member implements, as a label.", "server_version"),
     _gauge("etcd_server_id", "Member ID in hexadecimal, as a label.", "server_id"),

@@ -176,6 +176,7 @@ LABELS_ADDED: Final = {
 
 OWN: Final = {
     "grpc_server_handling_seconds",
+    "kvorum_log_dropped_lines_total",
     "kvorum_process_up",
     "kvorum_store_failing",
     "kvorum_keyspace_state",
