@@ -109,6 +109,7 @@ def _run_member(
     config: Config, environ: Mapping[str, str], log: Logger, supervisor: Callable[..., Supervisor]
 ) -> ExitStatus:
     _check_packages(config)
+    _check_checksum(log)
     datadir.prepare(config.data_dir, config.wal_dir, log)
     lock_fd = datadir.lock(config.data_dir)
     try:
@@ -141,6 +142,17 @@ def _check_packages(config: Config) -> None:
         raise StartFailed(missing(STORE_PACKAGE))
     if config.tracing is not None and not all(map(_is_installed, TRACING_PACKAGES)):
         raise StartFailed("--enable-distributed-tracing needs OpenTelemetry: pip install 'kvorum[tracing]'")
+
+
+def _check_checksum(log: Logger) -> None:
+    import google_crc32c  # here, so that --help and invalid flags need no server package
+
+    if google_crc32c.implementation != "c":
+        log.warn(
+            "google-crc32c runs without its C extension; WAL checksums are hundreds of times slower",
+            remedy="use a system with glibc, or install the crc32c C library and a compiler, "
+            "then reinstall google-crc32c with pip's --no-cache-dir",
+        )
 
 
 def _is_installed(package: str) -> bool:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.proxy.config import ListenTls, UpstreamTls
+from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.telemetry.log import Logger
 from kvorum.wire import tls as wire
 from kvorum.wire.tls import Reloadable, ReloadingContext, UnusableFile
@@ -63,11 +64,11 @@ def listening(tls: ListenTls, log: Logger) -> Reloadable[ssl.SSLContext]:
 
 def common_name(cert_file: str) -> str:
     """The last CN of the first certificate in a PEM file, or "". Raises UnusableFile."""
-    from cryptography import x509  # a large import that few proxies need
-
     try:
+        from cryptography import x509  # a large import that few proxies need
+
         certificate = x509.load_pem_x509_certificate(Path(cert_file).read_bytes())
-    except ValueError as error:
+    except (ValueError, *LOAD_ERRORS) as error:
         raise UnusableFile(f"cannot use {cert_file}: {error}") from None
     names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
     return str(names[-1].value) if names else ""

@@ -27,6 +27,7 @@ from kvorum.json.messages import JsonError
 from kvorum.json.objects import JsonObjects
 from kvorum.json.routes import ROUTES, JsonRoute
 from kvorum.json.stream import BodyStream
+from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.timers import CallLater, Timer
 from kvorum.wire import grpc
@@ -75,7 +76,13 @@ class JsonGateway:
         route = ROUTES.get(path)
         if route is None:
             refuse(request, Code.NOT_FOUND, "Not Found")
-        elif _asks_for_socket(request):
+            return
+        try:
+            is_socket = _asks_for_socket(request)
+        except LOAD_ERRORS as error:
+            refuse(request, Code.UNAVAILABLE, f"cannot load the WebSocket library: {error}")
+            return
+        if is_socket:
             self._open_socket(request, route)
         elif request.method != "POST":
             refuse(request, Code.UNIMPLEMENTED, "Method Not Allowed")

@@ -54,9 +54,8 @@ def redirect(
     to = (b"Location", location.encode())
     if method not in ("GET", "HEAD"):
         return Redirect(status, (to,), b"")
-    from html import escape  # loads the HTML entity table, which few members need
-
-    body = f'<a href="{escape(location)}">{HTTPStatus(status).phrase}</a>.\n\n'
+    escaped = location.replace("&", "&amp;").replace("'", "&#x27;")  # `quote` leaves no other HTML syntax
+    body = f'<a href="{escaped}">{HTTPStatus(status).phrase}</a>.\n\n'
     return Redirect(status, (_HTML, to), body.encode())
 
 

@@ -1,6 +1,6 @@
 """Defers modules that our dependencies import but rarely use, to shorten start-up (measured in docs/speed.md).
 
-It puts placeholders into `sys.modules`, so only kvorum's commands use it, never the library.
+It puts placeholders into `sys.modules`, so only kvorum's commands install them, never the library.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ UNUSED: Final = (
     "bz2",  # only needed for archives
     "lzma",
 )
+
+LOAD_ERRORS: Final = (OSError, ImportError)
+"""What a first use raises when no file descriptor is free. A compiled module then fails with ImportError."""
 
 _loading: Final = threading.RLock()
 

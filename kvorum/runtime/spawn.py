@@ -56,7 +56,11 @@ class _Popen(popen_spawn_posix.Popen):
         finally:
             context.set_spawning_popen(None)
         sentinel, child_w = os.pipe()
-        child_r, parent_w = os.pipe()
+        try:
+            child_r, parent_w = os.pipe()
+        except OSError:
+            _close_fds(sentinel, child_w)
+            raise
         self.finalizer = util.Finalize(self, _close_fds, (sentinel, parent_w))
         self.sentinel = sentinel
         try:

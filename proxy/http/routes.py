@@ -16,6 +16,7 @@ from kvorum.net.http_paths import redirect
 from kvorum.proxy.http import health
 from kvorum.proxy.http.fetch import FetchFailed, fetch
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.wire.exchange import JSON, NO_SNIFF, TEXT, Exchange
 
 METRICS: Final = (b"Content-Type", b"text/plain; version=0.0.4")
@@ -74,7 +75,12 @@ class HttpRoutes:
             self._spawn(self._send_member_metrics(exchange))
 
     async def _send_own_metrics(self, exchange: Exchange) -> None:
-        exchange.respond(200, (METRICS,), await self._own_metrics())
+        try:
+            page = await self._own_metrics()
+        except LOAD_ERRORS as error:
+            exchange.respond(503, (TEXT, NO_SNIFF), f"cannot render the metrics: {error}\n".encode())
+        else:
+            exchange.respond(200, (METRICS,), page)
 
     async def _send_member_metrics(self, exchange: Exchange) -> None:
         """Serve the metrics of the first member that responds, trying them in random order."""

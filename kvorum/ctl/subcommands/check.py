@@ -19,6 +19,7 @@ from kvorum.cli.quoting import quoted
 from kvorum.ctl.metrics import http_context, read_metrics, total
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
+from kvorum.runtime.cpus import usable_cpus
 from kvorum.runtime.platforms import signals_blocked
 
 EXIT_NOT_EMPTY: Final = 3
@@ -166,7 +167,7 @@ class WorkerLoad(NamedTuple):
 
 def shares(access: dict[str, Any], prefix: str, load: Workload, seconds: int) -> list[WorkerLoad]:
     """The work of each process."""
-    count = min(os.cpu_count() or 1, -(-load.writes_per_s // WRITES_PER_PROCESS))
+    count = min(usable_cpus(), -(-load.writes_per_s // WRITES_PER_PROCESS))
     return [
         WorkerLoad(
             access, prefix, -(-load.clients // count), load.writes_per_s / count, seconds, -(-load.keys // count)

@@ -1,11 +1,12 @@
 """bcrypt password hashing in a subprocess of the front, so that logins do not delay other requests.
 
-One hash takes 50 ms of CPU by design. The subprocess has one thread per core, at normal priority: at a lower one, a
-login on a busy machine exceeds the 2 s timeout of etcd's clients. It starts on demand and exits with its front.
+One hash takes 50 ms of CPU by design. The subprocess has one thread per usable CPU, at normal priority: at a lower
+one, a login on a busy machine exceeds the 2 s timeout of etcd's clients. It starts on demand and exits with its front.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import struct
@@ -19,6 +20,7 @@ from typing import Any, Final, Protocol
 from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.processes.child import HeldFile
+from kvorum.runtime.cpus import usable_cpus
 from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.runtime.spawn import ChildProcess
 
@@ -136,12 +138,12 @@ class PasswordQueue:
         result = bool(is_right) if job.hashed is not None else packet[HEAD.size :].decode()
         self._answer(job, result)
 
-    def on_worker_gone(self) -> None:
-        """The worker exited and its jobs are lost; the next job starts a new one."""
+    def on_worker_gone(self, status: Status = GONE) -> None:
+        """The worker exited or did not start, and its jobs are lost; the next job starts a new one."""
         lost, self._running = self._running, {}
         for job in lost.values():
             self._forget(job)
-            self._answer(job, GONE)
+            self._answer(job, status)
         self._go_on()
 
     def _add(self, job: _Job, done: Done) -> int:
@@ -205,7 +207,7 @@ class _OneAtATime:
 
         def done(result: Status | str | bool) -> None:
             if isinstance(result, Status):
-                queue.on_worker_gone()
+                queue.on_worker_gone(result)
             else:
                 queue.on_answer(HEAD.pack(number, bool(result)) + (result.encode() if isinstance(result, str) else b""))
 
@@ -229,23 +231,36 @@ class PasswordProcess:
     ) -> None:
         self._add_reader = add_reader
         self._remove_reader = remove_reader
-        self._threads = len(os.sched_getaffinity(0))
+        self._threads = usable_cpus()
         self.slots = 2 * self._threads
         self.passwords: PasswordQueue | None = None
         self._socket: socket.socket | None = None
         self._child: ChildProcess | None = None
+        self._is_failing = False
 
-    def start(self) -> socket.socket:
-        """Starts the process unless it runs; returns the socket to it."""
-        if self._socket is None:
-            self._socket = self._spawn()
+    def start(self) -> socket.socket | None:
+        """Starts the process unless it runs; returns the socket to it.
+
+        If it cannot start, the jobs of this event loop iteration fail, and the next one tries again.
+        """
+        if self._socket is None and not self._is_failing:
+            try:
+                self._socket = self._spawn()
+            except OSError as error:  # no free descriptor, memory or process
+                self._is_failing = True
+                asyncio.get_running_loop().call_soon(self._fail_jobs, (error.strerror or str(error)).lower())
         return self._socket
+
+    def _fail_jobs(self, reason: str) -> None:
+        assert self.passwords is not None
+        self._is_failing = False
+        self.passwords.on_worker_gone(Status(Code.UNAVAILABLE, f"cannot start the password hashing process: {reason}"))
 
     def send(self, packet: bytes) -> None:
         """See Worker."""
-        sock = self.start()
-        with suppress(ConnectionError):  # if it just exited, the event loop will notice
-            sock.send(packet)
+        if (sock := self.start()) is not None:
+            with suppress(ConnectionError):  # if it just exited, the event loop will notice
+                sock.send(packet)
 
     def close(self) -> None:
         """Stops the subprocess; pending jobs get no result."""
@@ -263,8 +278,13 @@ class PasswordProcess:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             arguments = (os.getpid(), HeldFile(theirs.fileno()), self._threads)
-            self._child = ChildProcess(_serve, arguments, "kvorum-passwords")
-            self._child.start()
+            child = ChildProcess(_serve, arguments, "kvorum-passwords")
+            try:
+                child.start()
+            except OSError:
+                ours.close()
+                raise
+        self._child = child
         ours.setblocking(False)
         self._add_reader(ours.fileno(), self._on_readable)
         return ours

@@ -23,6 +23,7 @@ from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.scrapes import Scrapes
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
+from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import JSON, TEXT, Exchange, Request
 
@@ -140,16 +141,22 @@ class HttpRoutes:
         member = self._member
 
         def on_states(states: States) -> None:
-            def work() -> bytes:
-                # imports the Prometheus library; see `exporter`
-                from kvorum.node.front.http.process_metrics import metrics_of
+            def work() -> bytes | str:
+                try:
+                    # imports the Prometheus library; see `exporter`
+                    from kvorum.node.front.http.process_metrics import metrics_of
 
-                return debug_vars(member.member_id, member.command_line(), metrics_of(member.pids()), states)
+                    return debug_vars(member.member_id, member.command_line(), metrics_of(member.pids()), states)
+                except LOAD_ERRORS as error:
+                    return f"cannot read the process state: {error}\n"
 
             self._run_in_thread(work, done)
 
-        def done(page: bytes) -> None:
-            request.respond(200, ((b"Content-Type", b"application/json; charset=utf-8"),), page)
+        def done(page: bytes | str) -> None:
+            if isinstance(page, str):
+                request.text(503, page)
+            else:
+                request.respond(200, ((b"Content-Type", b"application/json; charset=utf-8"),), page)
 
         member.gather(on_states)
 

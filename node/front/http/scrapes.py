@@ -11,6 +11,7 @@ from kvorum import API_VERSION
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.http.metrics import member_metrics
 from kvorum.node.links.stats import MetricValues
+from kvorum.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.wire.exchange import Request
 
@@ -61,22 +62,28 @@ class Scrapes:
         by_process = {process: state["metrics"] for process, state in states.items()}
         zipped = [takes_gzip(request.header(b"accept-encoding") or "") for request in requests]
 
-        def work() -> tuple[bytes, bytes]:
-            # Imported lazily: see exporter.py.
-            from kvorum.node.front.http.exporter import render
-            from kvorum.node.front.http.process_metrics import metrics_of
+        def work() -> tuple[bytes, bytes] | str:
+            try:
+                # Imported lazily: see exporter.py.
+                from kvorum.node.front.http.exporter import render
+                from kvorum.node.front.http.process_metrics import metrics_of
 
-            page = render(by_process, member.processes(), {**figures, **metrics_of(member.pids())})
+                page = render(by_process, member.processes(), {**figures, **metrics_of(member.pids())})
+            except LOAD_ERRORS as error:
+                return f"cannot render the metrics: {error}\n"
             return page, gzip.compress(page, GZIP_LEVEL, mtime=0) if any(zipped) else b""
 
-        self._run_in_thread(work, lambda pages: self._answer(requests, zipped, *pages))
+        self._run_in_thread(work, lambda pages: self._answer(requests, zipped, pages))
 
-    def _answer(self, requests: list[Request], zipped: list[bool], plain: bytes, packed: bytes) -> None:
+    def _answer(self, requests: list[Request], zipped: list[bool], pages: tuple[bytes, bytes] | str) -> None:
+        """`pages` is the plain and the compressed page, or an error."""
         for request, wants_packed in zip(requests, zipped, strict=True):
-            if wants_packed:
-                request.respond(200, ((b"Content-Encoding", b"gzip"), CONTENT_TYPE), packed)
+            if isinstance(pages, str):
+                request.text(503, pages)
+            elif wants_packed:
+                request.respond(200, ((b"Content-Encoding", b"gzip"), CONTENT_TYPE), pages[1])
             else:
-                request.respond(200, (CONTENT_TYPE,), plain)
+                request.respond(200, (CONTENT_TYPE,), pages[0])
         self._busy = False
         if self._waiting:
             self._begin()

@@ -1,0 +1,130 @@
+"""Members and proxies that have no free file descriptor, or whose log is not read."""
+
+import contextlib
+import http.client
+import os
+import resource
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from kvorum import Client, EtcdError
+from kvorum.embed.ports import Port
+from loadtest.harness import processes
+from loadtest.harness.launcher import server_environment, wait_until
+from tests.servers import start_kvorum, start_proxy
+
+WEBSOCKET = {"Upgrade": "websocket", "Connection": "Upgrade", "Sec-WebSocket-Version": "0"}
+
+
+@contextlib.contextmanager
+def without_descriptors(pids: list[int]) -> Iterator[None]:
+    limits = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in pids}
+    for pid, (_, hard) in limits.items():
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, hard))
+    try:
+        yield
+    finally:
+        for pid, limit in limits.items():
+            with contextlib.suppress(ProcessLookupError):
+                resource.prlimit(pid, resource.RLIMIT_NOFILE, limit)
+
+
+def get(connection, path, headers=None):
+    connection.request("GET", path, headers=headers or {})
+    with connection.getresponse() as response:
+        return response.status, response.read()
+
+
+def check_requests(server, pids, requests):
+    """Each request is the first of its kind, on a connection that is already open."""
+    with contextlib.closing(http.client.HTTPConnection(server.address, timeout=30)) as connection:
+        get(connection, "/health")
+        for path, headers, exhausted, recovered in requests:
+            with without_descriptors(pids):
+                assert get(connection, path, headers)[0] == exhausted, path
+            assert get(connection, path, headers)[0] == recovered, path
+
+
+@pytest.fixture(scope="module")
+def member():
+    with start_kvorum({"enable-v2": "true", "bcrypt-cost": "4"}) as server:
+        yield server
+
+
+def fronts(member):
+    def name(pid):
+        with open(f"/proc/{pid}/comm") as file:  # noqa: PTH123
+            return file.read()
+
+    found = [pid for pid in processes.tree(member.pid) if "front" in name(pid)]
+    assert found
+    return found
+
+
+def test_password_hash_without_descriptors_fails_alone(member):
+    pids = fronts(member)
+    with Client([member.address], timeout=30) as db:
+        db.put("k", "v")
+        with without_descriptors(pids):
+            with pytest.raises(EtcdError, match="cannot start the password hashing process: too many open files"):
+                db.add_user("alice", "secret")
+            db.put("k", "v")
+        db.add_user("alice", "secret")
+    assert fronts(member) == pids
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        ("/metrics", {}, 503, 200),
+        ("/debug/vars", {}, 503, 200),
+        ("/v3/watch", WEBSOCKET, 503, 400),
+        ("/a/../b", {}, 307, 307),
+        ("/v2/keys/a?b=%41", {}, 404, 404),
+    ],
+    ids=lambda request: request[0],
+)
+def test_member_request_without_descriptors_works_or_fails_alone(member, request_):
+    check_requests(member, fronts(member), [request_])
+
+
+def test_proxy_requests_without_descriptors_work_or_fail_alone(member):
+    requests = [("/proxy/metrics", {}, 503, 200), ("/metrics", {}, 500, 200), ("/v3/watch", WEBSOCKET, 503, 400)]
+    with start_proxy([member.address]) as proxy:
+        check_requests(proxy, processes.tree(proxy.pid), requests)
+
+
+def test_member_serves_and_stops_while_its_log_is_not_read(tmp_path):
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            os.write(write_fd, bytes(4096))
+    os.set_blocking(write_fd, True)
+    with Port() as port, Port() as peer_port:
+        address = f"127.0.0.1:{port.number}"
+        command = [sys.executable, "-m", "kvorum.node", f"--data-dir={tmp_path}/data"]
+        command += [f"--{name}-client-urls=http://{address}" for name in ("listen", "advertise")]
+        command.append(f"--listen-peer-urls=http://127.0.0.1:{peer_port.number}")
+        member = subprocess.Popen(command, stderr=write_fd, env=server_environment())
+
+        def dropped():
+            connection = http.client.HTTPConnection(address, timeout=5)
+            with contextlib.suppress(OSError), contextlib.closing(connection):
+                return int(get(connection, "/metrics")[1].partition(b"\nkvorum_log_dropped_lines_total ")[2].split()[0])
+
+        try:
+            wait_until(dropped, "dropped lines in the metrics", 30)
+            with Client([address], timeout=30) as db:
+                db.put("k", "v")
+            member.terminate()
+            assert member.wait(30) == -signal.SIGTERM
+        finally:
+            member.kill()
+            member.wait()
+            os.close(read_fd)
+            os.close(write_fd)
