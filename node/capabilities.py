@@ -39,13 +39,14 @@ REPLICATION: Final = Capability(
 KEYSPACES: Final = Capability("keyspaces", frozenset({Op.KEYSPACE_CREATE}), IN_KEYSPACE, store_format=5)
 V2: Final = Capability("v2", frozenset({Op.V2_WRITE}), store_format=6)
 V2_OVERWRITE: Final = Capability("v2-overwrite", frozenset({Op.V2_OVERWRITE}))
+KEYSPACE_RESTORE: Final = Capability("keyspace-restore", frozenset({Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE}))
 
 V2_STATES: Final = Capability("v2-states", frozenset())
 """The member serves v2 keys only while the default keyspace is active. That changes responses, but no stored data."""
 
 CAPABILITIES: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
-    *(V2, V2_OVERWRITE, V2_STATES),
+    *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE),
 )
 
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvorum.cli.commands import Command
-from kvorum.cli.flags import STRINGS, Flag, duration, switch, text
+from kvorum.cli.flags import STRINGS, UINT, Flag, duration, switch, text
 
 
 def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tuple[Flag, ...]:
@@ -34,6 +34,11 @@ RATE: Final = text("import-rate", "Maximum bytes per second for importing a snap
 SEED: Final = (switch("reseed", "Replace the replica of --keyspace from a new snapshot."), RATE, *SETTINGS)
 FREEZE: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
 YES: Final = switch("yes", "Do not ask for confirmation.")
+_FILE: Final = (
+    text("from-keyspace", 'Named keyspace to take from a cluster snapshot; "-" is its default keyspace.'),
+    RATE,
+    switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
+)
 
 
 def _keyspace(
@@ -64,8 +69,16 @@ KEYSPACE: Final = Command(
             "Create a keyspace from an etcd snapshot file.",
             "NAME FILE",
             *SETTINGS,
-            RATE,
-            switch("skip-hash-check", "Accept a file without a checksum, such as a copy from a data directory."),
+            *_FILE,
+            Flag("bump-revision", UINT, 0, "Amount to add to the revision, so clients never see it decrease."),
+            switch("mark-compacted", "Compact the history before the new revision; required by --bump-revision."),
+        ),
+        _keyspace(
+            "restore",
+            "Replace a keyspace's keys, leases and users with those of a snapshot file, in one step.",
+            "NAME FILE",
+            *_FILE,
+            YES,
         ),
         _keyspace(
             "move",

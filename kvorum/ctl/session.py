@@ -298,18 +298,21 @@ def discovered(domain: str, suffix: str, insecure: bool) -> tuple[str, ...]:
 def failed(error: EtcdError, code: int = EXIT_FAILED) -> CommandFailed:
     """Convert a client error to etcdctl's wording."""
     from kvorum import LoginFailed, Unavailable
+    from kvorum.ctl.tls_hints import tls_hint
     from kvorum.errors import CODE_NAMES, Code
 
     if isinstance(error, LoginFailed):
         return LoginRefused(error.message)
     if error.code == Code.DEADLINE_EXCEEDED or (isinstance(error, Unavailable) and not error.endpoint):
-        return CommandFailed(TIME_OUT, code, f"{error.message}. Is the cluster running, and are --endpoints right?")
+        hint = f"{error.message}. Is the cluster running, and are --endpoints right? {tls_hint(error.message)}"
+        return CommandFailed(TIME_OUT, code, hint.rstrip())
     text = error.message
     if not text.startswith(("etcdserver: ", "kvorum: keyspace")) and not isinstance(
         error, Unavailable
     ):  # which names the cause
         text = _grpc_error(CODE_NAMES.get(error.code, str(error.code)), text)
-    return CommandFailed(text, code, "The write may have been applied: check before you retry." * error.maybe_applied)
+    hint = "The write may have been applied: check before you retry." if error.maybe_applied else tls_hint(text)
+    return CommandFailed(text, code, hint)
 
 
 def _grpc_error(code: str, text: str) -> str:

@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple, Protocol
 
-from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Settings
-from kvorum.replication.catalog import SERVING, Keyspaces, already_exists
+from kvorum import errors
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, Changes, CreateRequest, Description, Settings
+from kvorum.replication.catalog import CREATE, SERVING, Keyspaces, already_exists
 from kvorum.replication.claim import TAKEOVER_S, Claim
 from kvorum.replication.cutover import LEASES_PER_WRITE
-from kvorum.replication.interfaces import Host, Interrupted, ReplicationError
+from kvorum.replication.interfaces import Host, Interrupted, ReplicationError, retried
 from kvorum.replication.snapshot_file import SnapshotFile
 
 CHUNK_BYTES: Final = 512 << 10
@@ -44,6 +45,10 @@ class Importer(NamedTuple):
         entries = [one.entry for one in catalog.keyspaces]
         if any(one.state in SERVING or not (as_replica or one.state == CatalogEntry.IMPORTING) for one in entries):
             raise already_exists(self.name)
+        await self._make_space(catalog, size_bytes)
+
+    async def _make_space(self, catalog: Catalog, size_bytes: int) -> None:
+        entries = [one.entry for one in catalog.keyspaces]
         if catalog.free_bytes < 2 * size_bytes:  # the WAL holds it too
             raise ReplicationError(f"the target's disk has {catalog.free_bytes} bytes free, and needs {2 * size_bytes}")
         if unfinished := [entry for entry in entries if entry.state == CatalogEntry.IMPORTING]:
@@ -54,15 +59,53 @@ class Importer(NamedTuple):
                 await self.target.delete(entry)
             self.host.log("Deleted an interrupted import")
 
-    async def load(self, file: SnapshotFile, settings: Settings, lineage: int, *, as_replica: bool) -> Description:
-        """Returns the active keyspace or the replica. After an error, the copy is deleted."""
-        if file.has_named_keyspaces:
-            self.host.log("The snapshot also holds named keyspaces; only its default keyspace is imported")
-        if file.has_v2_tree:
-            self.host.log("The snapshot also holds v2 keys, which are not imported")
+    async def load(
+        self, file: SnapshotFile, settings: Settings, lineage: int, *, as_replica: bool, bump_revision: int = 0
+    ) -> Description:
+        """Returns the active keyspace or the replica. After an error, the copy is deleted.
+
+        A positive `bump_revision` is added to the revision, and all earlier ones are compacted.
+        """
+        self._log_omissions(file)
         created = await self.target.create(self.name, settings, lineage, importing=True)
+        action = ChangeRequest.FINISH_SEED if as_replica else ChangeRequest.FINISH_IMPORT
+        return await self._fill_or_delete(created, file, action, bump_revision=bump_revision)
+
+    async def restore(self, file: SnapshotFile, old: CatalogEntry) -> Description:
+        """Imports a copy beside the active one, which serves until that copy replaces it."""
+        await self._make_space(await self.target.catalog(self.name), file.size_bytes)
+        self._log_omissions(file)
+        return await self._fill_or_delete(await self._stage(old), file, ChangeRequest.REPLACE, replaces=old.id)
+
+    def _log_omissions(self, file: SnapshotFile) -> None:
+        if file.has_named_keyspaces and file.settings is None:
+            self.host.log(
+                f"The snapshot also holds named keyspaces ({file.listed_keyspaces}); "
+                "only its default keyspace is imported"
+            )
+        if file.has_v2_tree and file.settings is None:
+            self.host.log("The snapshot also holds v2 keys, which are not imported")
+
+    async def _stage(self, old: CatalogEntry) -> Description:
+        nonce = self.host.new_id() >> 32
+        request = CreateRequest(
+            name=self.name, nonce=nonce, lineage=old.lineage, settings=old.settings, importing=True, replaces=old.id
+        )
         try:
-            return await self._fill(created.entry, file, as_replica)
+            return await retried(lambda: self.target.connection.call(CREATE, request))
+        except ReplicationError as error:
+            if error.status != errors.KEYSPACE_EXISTS:
+                raise
+        for one in (await self.target.catalog(self.name)).keyspaces:
+            if one.entry.id >> 32 == nonce:  # only the response was lost
+                return one
+        raise ReplicationError('kvorum: capability "keyspace-restore" requires an upgrade of every member to 0.8.0')
+
+    async def _fill_or_delete(
+        self, created: Description, file: SnapshotFile, action: ChangeRequest.Action, **options: int
+    ) -> Description:
+        try:
+            return await self._fill(created.entry, file, action, **options)
         except BaseException:
             try:
                 await self.target.delete(created.entry)
@@ -70,14 +113,21 @@ class Importer(NamedTuple):
                 self.host.log(f"Cannot delete the unfinished import: {error}. Check `keyspace list`")
             raise
 
-    async def _fill(self, entry: CatalogEntry, file: SnapshotFile, as_replica: bool) -> Description:
+    async def _fill(
+        self,
+        entry: CatalogEntry,
+        file: SnapshotFile,
+        action: ChangeRequest.Action,
+        bump_revision: int = 0,
+        replaces: int = 0,
+    ) -> Description:
         keyspace = self.target.open(entry)
         created = await keyspace.describe()
         claim = Claim(keyspace, created, created.max_request_bytes, self.host)
         now = asyncio.get_running_loop().time
         revision = max(1, file.compact_revision)
         with self.meter("importing", file.size_bytes) as meter:
-            for chunk in _chunks(file.history(meter.advance)):
+            for chunk in _chunks(_bumped(file.history(meter.advance), revision, bump_revision)):
                 data, last = chunk.SerializeToString(), chunk.rows[-1].key
                 not_before = now() + len(data) / self.rate_bytes
                 try:
@@ -87,7 +137,7 @@ class Importer(NamedTuple):
                         raise
                 revision = max(revision, int.from_bytes(last[:8]))
                 await asyncio.sleep(not_before - now())
-        leases = [] if as_replica else file.leases
+        leases = [] if action == ChangeRequest.FINISH_SEED else file.leases
         for start in range(0, len(leases), LEASES_PER_WRITE):
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
         await claim.send(Changes(users=file.users))
@@ -96,10 +146,19 @@ class Importer(NamedTuple):
             raise ReplicationError(
                 f"the quota of {filled.quota_bytes} bytes is too small for {filled.used_bytes} bytes"
             )
-        action = ChangeRequest.FINISH_SEED if as_replica else ChangeRequest.FINISH_IMPORT
-        numbers = {"revision": revision, "compact_revision": file.compact_revision, "lease_count": len(leases)}
-        await claim.change(action, lambda now: now.state != CatalogEntry.IMPORTING, **numbers)
+        compact_revision = revision if bump_revision else file.compact_revision
+        numbers = {"revision": revision, "compact_revision": compact_revision, "lease_count": len(leases)}
+        await claim.change(action, lambda now: now.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers)
         return await keyspace.describe()
+
+
+def _bumped(rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int) -> Iterator[tuple[bytes, bytes]]:
+    """Appends the empty row with which a restored snapshot marks its bumped revision."""
+    for row in rows:
+        revision = max(revision, int.from_bytes(row[0][:8]))
+        yield row
+    if bump:
+        yield min(revision + bump, (1 << 64) - 1).to_bytes(8) + b"_" + bytes(8), b""
 
 
 def _chunks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Changes]:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.node.backup.contents import V2_BUCKET, Buckets, KeyspaceBuckets, named_keyspaces
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import Users
+from kvorum.pb.operator_pb2 import Settings, Users
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from kvorum.replication.interfaces import ReplicationError
+
+LISTED_KEYSPACES: Final = 10
 
 
 @contextmanager
@@ -31,15 +35,28 @@ def reading(name: str) -> Iterator[None]:
 
 
 class SnapshotFile:
-    """Everything but the history is read at once. Use it within `reading`."""
+    """Everything but the history is read at once. Use it within `reading`.
 
-    def __init__(self, descriptor: int) -> None:
-        file = self._file = BackupDatabase(descriptor)
-        if b"key" not in file.buckets:
+    `keyspace` selects a named keyspace of a cluster's file instead of the default one. It has `settings`.
+    """
+
+    def __init__(self, descriptor: int, keyspace: str | None = None) -> None:
+        whole = self._file = BackupDatabase(descriptor)
+        if b"key" not in whole.buckets:
             raise Damaged("it has no bucket of keys")
-        self.size_bytes = file.size_bytes
-        self.has_named_keyspaces = any(name.startswith(b"kvorum/") for name in file.buckets)
-        self.has_v2_tree = b"kvorum_v2" in file.buckets
+        entries = named_keyspaces(whole)
+        self.keyspaces = sorted({entry.name for entry in entries})
+        self.has_named_keyspaces = bool(entries)
+        self.has_v2_tree = V2_BUCKET in whole.buckets
+        self.size_bytes = whole.size_bytes
+        self.settings: Settings | None = None
+        file: Buckets = whole
+        if keyspace is not None:
+            if (entry := next((one for one in entries if one.name == keyspace), None)) is None:
+                raise ReplicationError(f'the snapshot has no keyspace "{keyspace}"; it has {self.listed_keyspaces}')
+            file, self.settings = KeyspaceBuckets(whole, entry.id), entry.settings
+            self.size_bytes = sum(len(row) + len(kv) for row, kv in file.rows(b"key"))
+        self._part = file
         state, marks = dict(file.rows(b"auth")), dict(file.rows(b"meta"))
         self.users = Users(
             revision=int.from_bytes(state.get(b"authRevision", b"")[:8]),
@@ -52,7 +69,13 @@ class SnapshotFile:
         compactions = (marks[name] for name in (b"scheduledCompactRev", b"finishedCompactRev") if name in marks)
         self.compact_revision = max((int.from_bytes(mark[:8], signed=True) for mark in compactions), default=-1)
 
+    @property
+    def listed_keyspaces(self) -> str:
+        """The names of the named keyspaces, for a message."""
+        more = len(self.keyspaces) - LISTED_KEYSPACES
+        return (", ".join(self.keyspaces[:LISTED_KEYSPACES]) or "none") + f" and {more} more" * (more > 0)
+
     def history(self, on_read: Callable[[int], object]) -> Iterator[tuple[bytes, bytes]]:
         """The rows in order of revision."""
         self._file.forget(on_read)
-        return self._file.rows(b"key")
+        return iter(self._part.rows(b"key"))

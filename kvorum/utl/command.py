@@ -67,7 +67,10 @@ ROOT: Final = Command(
             "Print the hash of the key history in a file, as the HashKV RPC computes it.",
             "kvorum.utl.reports:hashkv",
             "FILE",
-            (number("rev", "Revision to hash up to; 0 means the latest."),),
+            (
+                number("rev", "Revision to hash up to; 0 means the latest."),
+                text("keyspace", "Hash only this named keyspace of a cluster snapshot."),
+            ),
             formats=FORMATS,
         ),
         Command(

@@ -20,6 +20,7 @@ CATALOG_IDS: Final = b"ids"
 V2_BUCKET: Final = b"kvorum_v2"
 """The rows of the v2 tree, without their common prefix."""
 
+_ETCD_BUCKETS: Final = b"alarm auth authRoles authUsers cluster key lease members members_removed meta".split()
 _PREFERRED: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN, CatalogEntry.REPLICA)
 
 
@@ -42,6 +43,11 @@ class KeyspaceBuckets:
         self._file = file
         self._history, rest = keyspace_buckets(keyspace_id)
         self._rest = list(file.rows(rest))
+
+    @property
+    def buckets(self) -> tuple[bytes, ...]:
+        """The buckets that the keyspace's own snapshot has."""
+        return tuple(_ETCD_BUCKETS)
 
     def rows(self, name: bytes) -> Iterable[tuple[bytes, bytes]]:
         """See Buckets."""

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
+from kvorum.node.backup.contents import Buckets, KeyspaceBuckets
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.summary import key_of
@@ -26,17 +27,18 @@ class FileHash(NamedTuple):
     compacted_revision: int
 
 
-def hash_kv(file: BackupDatabase, revision: int = 0) -> FileHash:
+def hash_kv(file: BackupDatabase, revision: int = 0, keyspace_id: int = 0) -> FileHash:
     """The hash at a revision (0: the latest). Reads the file twice. Raises NoSuchRevision and Damaged.
 
     A row at or below the compacted revision counts if it is its key's last version up to `revision` and not a
     tombstone. If no key has such a version, all rows count except tombstones at the compacted revision.
     """
-    compacted = compacted_revision(file)
+    part: Buckets = KeyspaceBuckets(file, keyspace_id) if keyspace_id else file
+    compacted = compacted_revision(part)
     last = max(1, compacted)
     asked = revision or 1 << 63
     latest: dict[bytes, bytes] = {}  # the row of each key's last version
-    for row, kv in file.rows(b"key"):
+    for row, kv in part.rows(b"key"):
         main = int.from_bytes(row[:8], "big")
         last = max(last, main)
         if main <= asked:
@@ -51,7 +53,7 @@ def hash_kv(file: BackupDatabase, revision: int = 0) -> FileHash:
     checksum = google_crc32c.value(b"key")
     parts: list[bytes] = []
     size = 0
-    for row, kv in file.rows(b"key"):
+    for row, kv in part.rows(b"key"):
         main = int.from_bytes(row[:8], "big")
         if main > asked:
             break
@@ -65,7 +67,7 @@ def hash_kv(file: BackupDatabase, revision: int = 0) -> FileHash:
     return FileHash(google_crc32c.extend(checksum, b"".join(parts)), revision or last, compacted)
 
 
-def compacted_revision(file: BackupDatabase) -> int:
+def compacted_revision(file: Buckets) -> int:
     """The higher of the file's compaction markers, or -1 if it has none. Raises Damaged."""
     marks = dict(file.rows(b"meta"))
     found = [marks.get(name) for name in (b"scheduledCompactRev", b"finishedCompactRev")]

@@ -44,6 +44,7 @@ class BackupDatabase:
             raise Damaged(f"the file is truncated: {size} of {self.size_bytes} bytes")
         self._seen = bytearray(self.meta.pages)
         self._buckets = self._read_buckets()
+        self._seen_at_open = bytes(self._seen)
 
     @property
     def size_bytes(self) -> int:
@@ -58,8 +59,7 @@ class BackupDatabase:
     def forget(self, on_read: Callable[[int], object] | None = None) -> None:
         """Allows the buckets to be read again, with a new `on_read`."""
         self._on_read = on_read or self._on_read
-        self._seen = bytearray(self.meta.pages)
-        self._buckets = self._read_buckets()
+        self._seen = bytearray(self._seen_at_open)
 
     def rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         """A bucket's rows in key order; empty if it does not exist. Raises Damaged during iteration."""

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
+from kvorum.node.backup.contents import KeyspaceBuckets
 from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -27,6 +28,20 @@ class Summary(NamedTuple):
 
 def summarize(file: BackupDatabase) -> Summary:
     """Reads the whole file, which validates its pages. Raises Damaged."""
+    found = _summarize(file)
+    unused = file.unused_pages()
+    if unused:
+        raise Damaged("\n".join(f"page {page}: unreachable unfreed" for page in unused))
+    return found._replace(size_bytes=file.size_bytes)
+
+
+def summarize_keyspace(file: BackupDatabase, keyspace_id: int) -> Summary:
+    """As for the keyspace's own snapshot, but the size is that of its rows. Raises Damaged."""
+    return _summarize(KeyspaceBuckets(file, keyspace_id))
+
+
+def _summarize(file: BackupDatabase | KeyspaceBuckets) -> Summary:
+    size_bytes = 0
     checksum = google_crc32c.value(b"")
     live: set[bytes] = set()
     last = b""
@@ -37,24 +52,22 @@ def summarize(file: BackupDatabase) -> Summary:
         for key, value in file.rows(bucket):
             parts += (key, value)
             size += len(key) + len(value)
+            size_bytes += len(key) + len(value)
             if size > _JOINED_BYTES:
                 checksum = google_crc32c.extend(checksum, b"".join(parts))
                 parts, size = [], 0
             if bucket == b"key":
                 last = key
                 user_key = key_of(value)
-                if len(key) > _MARK_BYTES:
+                if len(key) > _MARK_BYTES or (not value and isinstance(file, KeyspaceBuckets)):  # or a bumped revision
                     live.discard(user_key)
                 else:
                     live.add(user_key)
             elif bucket == b"meta" and key == b"storageVersion":
                 version = value
         checksum = google_crc32c.extend(checksum, b"".join(parts))
-    unused = file.unused_pages()
-    if unused:
-        raise Damaged("\n".join(f"page {page}: unreachable unfreed" for page in unused))
     revision = int.from_bytes(last[:8], "big")
-    return Summary(checksum, revision, len(live), file.size_bytes, version.decode("utf-8", "replace"))
+    return Summary(checksum, revision, len(live), size_bytes, version.decode("utf-8", "replace"))
 
 
 def key_of(row: bytes) -> bytes:

@@ -32,6 +32,7 @@ from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, stream_failure_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces import router
+from kvorum.node.front.keyspaces.audit import Audit
 from kvorum.node.front.keyspaces.corruption import KeyspaceChecker
 from kvorum.node.front.keyspaces.operators import Operators
 from kvorum.node.front.keyspaces.scope import Shared
@@ -152,11 +153,20 @@ class FrontProcess:
             ),
             **health.unary(self._health),
         }
+        operators = Operators(member, loop.call_later)
         shared = Shared(
-            member, self.calls, self.states, passwords, self._snapshots, new_tokens, new_deliveries, self._random_id
+            member,
+            self.calls,
+            self.states,
+            passwords,
+            self._snapshots,
+            new_tokens,
+            new_deliveries,
+            self._random_id,
+            Audit(operators, logger),
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
-        named = router.KeyspaceRouter(member, self._scopes, Operators(member, loop.call_later))
+        named = router.KeyspaceRouter(member, self._scopes, operators)
         named_unary: dict[str, GuardedHandler] = dict.fromkeys(router.UNARY, named.unary)
         named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.stream)
         self._handling_times = None

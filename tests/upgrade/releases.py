@@ -13,6 +13,9 @@ WITHOUT_AUTH = "cc170d0"
 PREVIOUS = "4bacb9e"
 """Both call themselves 0.1.0."""
 
+WITH_V2 = "0bc06fb"
+"""Release 0.7.0."""
+
 
 def export(commit: str, directory: Path) -> Path:
     """The source tree of a commit. Skips the test in a checkout without that history."""

@@ -3,7 +3,6 @@
 `KVORUM_UPGRADE_WRITES=N` sets the number of acknowledged writes between two steps.
 """
 
-import datetime
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,10 +12,9 @@ from itertools import count, takewhile
 
 import pytest
 
-from kvorum import TLS, Client, EtcdError, __version__
+from kvorum import Client, EtcdError, __version__
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, wait_until
-from ops.certificates import Authority, Validity, Wanted
 from tests.servers import ALWAYS
 from tests.upgrade.releases import PREVIOUS, export, install, release_of
 
@@ -27,25 +25,22 @@ REPEATS = 300
 TIMEOUT_S = 60
 
 
-@pytest.fixture
-def tls(tmp_path):
-    authority = Authority(tmp_path, Validity(datetime.datetime.now(datetime.UTC), 2, 1))
-    authority.provide(Wanted("host", ("127.0.0.1",), has_common_name=False))
-    return TLS(tmp_path / "ca.pem", tmp_path / "host.pem", tmp_path / "host.key")
+def secure_cluster(directory, tls, tree, more=()):
+    """Three members of that release, not yet started."""
+    files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
+    flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
+    cluster = Cluster(Kind.KVORUM, directory, 3, ALWAYS | flags | dict(more))
+    for member in cluster.members:
+        install(member, tree)
+        member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}
+        member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{member.address}")
+        member.flags["listen-peer-urls"] = f"https://{member.peer_address}"
+    return cluster
 
 
 @pytest.fixture
 def cluster(tmp_path, tls):
-    """Three members of the previous release."""
-    previous = export(PREVIOUS, tmp_path)
-    files = {"trusted-ca-file": tls.ca, "cert-file": tls.certificate, "key-file": tls.key, "client-cert-auth": "true"}
-    flags = {side + name: str(value) for name, value in files.items() for side in ("", "peer-")}
-    with closing(Cluster(Kind.KVORUM, tmp_path, 3, ALWAYS | flags)) as cluster:
-        for member in cluster.members:
-            install(member, previous)
-            member.flags = {name: value.replace("http:", "https:") for name, value in member.flags.items()}
-            member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"https://{member.address}")
-            member.flags["listen-peer-urls"] = f"https://{member.peer_address}"
+    with closing(secure_cluster(tmp_path, tls, export(PREVIOUS, tmp_path))) as cluster:
         cluster.start()
         yield cluster
 

@@ -22,6 +22,7 @@ from kvorum.ctl.migrate.v3_target import V3Target
 from kvorum.ctl.session import Session, failed, raw
 from kvorum.ctl.settings import Tls, User, user_from
 from kvorum.ctl.signals import Stopped, stoppable
+from kvorum.ctl.tls_hints import tls_hint
 from kvorum.ctl.v2.client import RESPONSE_BYTES, Access, Client, Unavailable, endpoint, tls_context
 from kvorum.ctl.v2.responses import V2Error
 
@@ -92,7 +93,8 @@ def _at(cluster: str) -> Iterator[None]:
         yield
     except V2Error as error:
         text = "; ".join(error.reasons) if isinstance(error, Unavailable) else str(error)
-        raise CommandFailed(f"{cluster}: {text}", hint=error.hint) from None
+        hint = error.hint or tls_hint(text, "source-" * (cluster == "source"))
+        raise CommandFailed(f"{cluster}: {text}", hint=hint) from None
     except EtcdError as error:
         failure = failed(error)
         raise CommandFailed(f"{cluster}: {failure.text}", hint=failure.hint) from None

@@ -10,6 +10,7 @@ from kvorum.cli.quoting import quoted
 from kvorum.ctl.session import Session, raw
 from kvorum.ctl.text.printers import fields_header, truth
 from kvorum.ctl.text.stdin import ask, line
+from kvorum.errors import USER_EMPTY
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.pb.rpc_pb2 import (
     AuthDisableRequest,
@@ -92,7 +93,16 @@ def user_delete(call: Invocation) -> None:
 def user_password(call: Invocation) -> None:
     """Runs `user passwd`."""
     (name,) = _arguments(call, 1, "user passwd command requires user name as its argument")
-    _change(call, AuthUserChangePasswordRequest(name=name, password=new_password(call, name)), "Password updated")
+    request, session = AuthUserChangePasswordRequest(name=name, password=new_password(call, name)), Session(call)
+    try:
+        reply = session.ask(request)
+    except CommandFailed as error:
+        if error.text != USER_EMPTY.message or not session.keyspace or session.given["keyspace-user"]:
+            raise
+        from kvorum.ctl.subcommands.as_operator import change_password
+
+        reply = change_password(session, session.keyspace, request)
+    session.show(reply, lambda: "Password updated\n")
 
 
 def user_grant(call: Invocation) -> None:

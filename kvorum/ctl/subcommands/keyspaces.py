@@ -1,8 +1,10 @@
-"""`kvorumctl keyspace`: creates, inspects, imports, moves and deletes named keyspaces."""
+"""`kvorumctl keyspace`: creates, inspects, imports, restores, moves and deletes named keyspaces."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,8 +18,11 @@ from kvorum.node.backup import checksum
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.replication.catalog import Keyspaces
+from kvorum.replication.keyspace import state_name
 from kvorum.replication.move import Move
 from kvorum.replication.snapshot_file import SnapshotFile, reading
+
+MAX_BUMP: Final = 1 << 61
 
 _COLUMNS: Final = ("name", "state", "epoch", "revision", "keys", "size", "quota", "alarms", "id")
 
@@ -124,18 +129,62 @@ async def delete(run: Run) -> None:
     run.session.write(f"Keyspace {name} deleted\n")
 
 
-@operator_command
-async def import_(run: Run) -> None:
-    """Runs `keyspace import`."""
-    importer, settings, path = run.importer(run.keyspaces, _name(run)), run.settings(), run.given.arguments[1]
+@contextmanager
+def _snapshot(run: Run) -> Iterator[SnapshotFile]:
+    """The checked part of FILE that --from-keyspace selects."""
+    path, wanted = run.given.arguments[1], run.given["from-keyspace"]
+    keyspace = checked_name(wanted) if "from-keyspace" in run.given.changed and wanted != "-" else None
     with reading(path), Path(path).open("rb") as opened:
-        file = SnapshotFile(opened.fileno())
+        file = SnapshotFile(opened.fileno(), keyspace)
         if not run.given["skip-hash-check"]:
             with ProgressBar("checking", os.fstat(opened.fileno()).st_size) as progress:
                 checksum.check(opened.fileno(), progress.advance)
+        yield file
+
+
+@operator_command
+async def import_(run: Run) -> None:
+    """Runs `keyspace import`."""
+    importer, settings, bump = run.importer(run.keyspaces, _name(run)), run.settings(), run.given["bump-revision"]
+    if (bump > 0) != run.given["mark-compacted"]:
+        raise CommandFailed("--mark-compacted and --bump-revision must be set together", EXIT_BAD_ARGUMENTS)
+    if bump >= MAX_BUMP:
+        raise CommandFailed(f"--bump-revision must be below {MAX_BUMP}", EXIT_BAD_ARGUMENTS)
+    with _snapshot(run) as file:
+        if file.settings is not None:
+            settings = run.settings(file.settings)
         await importer.prepare(file.size_bytes, as_replica=False)
-        done = await importer.load(file, settings, run.host.new_id(), as_replica=False)
+        done = await importer.load(file, settings, run.host.new_id(), as_replica=False, bump_revision=bump)
+    if not bump:
+        run.host.log(
+            "Warning: the keyspace has the snapshot's revision. A client that has seen a later one misses events: "
+            "restart it, or use --bump-revision and --mark-compacted, or `keyspace restore`."
+        )
     text = f"Keyspace {importer.name} imported at revision {done.header.revision}, with {done.keys} keys\n"
+    run.show(text, _fields(run, done))
+
+
+@operator_command
+async def restore(run: Run) -> None:
+    """Runs `keyspace restore`."""
+    importer = run.importer(run.keyspaces, _name(run))
+    old = await run.keyspaces.find(importer.name)
+    _require_unfrozen(old.entry)
+    if old.entry.state != CatalogEntry.ACTIVE:
+        raise CommandFailed(f"only an active keyspace can be restored, and this one is {state_name(old.entry)}")
+    with _snapshot(run) as file:
+        if file.has_named_keyspaces and "from-keyspace" not in run.given.changed:
+            raise CommandFailed(
+                f"the file is a cluster snapshot: select a keyspace with --from-keyspace ({file.listed_keyspaces}), "
+                'or its default keyspace with "--from-keyspace=-"',
+                EXIT_BAD_ARGUMENTS,
+            )
+        warning = "The keys, leases and users of keyspace {name} ({keys} keys, {size}) will be replaced."
+        if old.users.enabled and not file.users.enabled:
+            warning += " Authentication will be DISABLED in it, as it is in the snapshot."
+        await run.confirm(warning.format(**_readable(_fields(run, old))))
+        done = await importer.restore(file, old.entry)
+    text = f"Keyspace {importer.name} restored at revision {done.header.revision}, with {done.keys} keys\n"
     run.show(text, _fields(run, done))
 
 

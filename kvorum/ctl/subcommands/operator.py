@@ -24,6 +24,7 @@ from kvorum.ctl.session import Session, access, connect
 from kvorum.ctl.settings import Tls, user_from
 from kvorum.ctl.subcommands.scratch import on_first_signal
 from kvorum.ctl.text import stdin
+from kvorum.ctl.tls_hints import tls_hint
 from kvorum.durations import parse_duration_ns
 from kvorum.keyspaces import NAME_RULE, is_name
 from kvorum.pb.operator_pb2 import Settings
@@ -191,11 +192,18 @@ def operator_command(body: Callable[[Run], Coroutine[Any, Any, None]]) -> Callab
             asyncio.run(supervise(Run(session, group)))
         except ReplicationError as error:
             if group != "replica" or not isinstance(error, Diverged | Unsuitable):
-                raise CommandFailed(str(error)) from None
+                raise CommandFailed(str(error), hint=_tls_hint(str(error), group)) from None
             hint = "Check --source, or seed the replica again from a new snapshot."
             raise CommandFailed(str(error), EXIT_RESEED, hint * isinstance(error, Diverged)) from None
 
     return command
+
+
+def _tls_hint(error: str, group: str) -> str:
+    """A connection's error starts with its role. In `replica`, the target is the cluster at --endpoints."""
+    role = re.search(r"\b(source|target|cluster) \S+: ", error)
+    prefixes = {"source": "source-", "target": "to-" * (group == "keyspace"), "cluster": ""}
+    return tls_hint(error, prefixes[role[1]]) if role else ""
 
 
 async def agrees(prompt: str) -> bool:

@@ -12,6 +12,7 @@ from kvorum.client import api
 from kvorum.client.calls.snapshot import save as write
 from kvorum.client.values import Snapshot
 from kvorum.ctl.session import Session, connect, failed
+from kvorum.ctl.subcommands.as_operator import snapshot_method
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 
 EXIT_NOT_SAVED = 5
@@ -48,10 +49,12 @@ def moved(call: Invocation) -> None:
 
 
 async def _save(session: Session, path: str) -> Snapshot:
-    async with connect(AsyncClient, session.access) as client:
+    as_operator = None if session.given["keyspace-user"] else session.keyspace
+    async with connect(AsyncClient, session.cluster_access if as_operator else session.access) as client:
         await client.log_in(timeout=session.login_timeout_s)
+        method = await snapshot_method(client, as_operator, session.login_timeout_s) if as_operator else api.SNAPSHOT
         with ProgressBar("saving", 0) as progress:
-            replies = client.replies(api.SNAPSHOT, SnapshotRequest(), timeout=session.timeout_s)
+            replies = client.replies(method, SnapshotRequest(), timeout=session.timeout_s)
             return await write(_counted(replies, progress), path)
 
 

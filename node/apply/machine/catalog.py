@@ -3,7 +3,8 @@
     REPLICA -- PROMOTE --> ACTIVE -- FREEZE --> FROZEN -- RETIRE --> RETIRED
                            ACTIVE <-- THAW ---- FROZEN
 
-A named keyspace starts as ACTIVE, or as IMPORTING and then becomes ACTIVE or a REPLICA.
+A named keyspace starts as ACTIVE, or as IMPORTING and then becomes ACTIVE or a REPLICA. REPLACE has a log
+operation of its own: see `Replica.replace`.
 
 Each transition is conditional on the entry's version and raises it, so a delayed duplicate has no effect.
 """
@@ -146,6 +147,15 @@ def retired(before: CatalogEntry) -> CatalogEntry:
     """The entry after a restore or --force-new-cluster: the data may predate a cutover."""
     entry = _next_version(before)
     entry.state = RETIRED
+    return entry
+
+
+def successor(imported: CatalogEntry, old: CatalogEntry) -> CatalogEntry:
+    """The entry of a copy that replaces `old`. Proxies prefer it, because it has the next epoch of the same lineage."""
+    entry = CatalogEntry()
+    entry.CopyFrom(imported)
+    entry.lineage, entry.epoch = old.lineage, old.epoch + 1
+    entry.settings.CopyFrom(old.settings)
     return entry
 
 

@@ -21,8 +21,8 @@ from kvorum.node.apply.machine.catalog import require
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Cluster, Handlers, KeyspaceMachine
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
-from kvorum.node.apply.mvcc.store import CACHE_BYTES, NamedStore
-from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, MAX_NAME_BYTES, Op
+from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
+from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, MAX_NAME_BYTES, OWN, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, AuthRoleAddRequest
 
@@ -92,12 +92,12 @@ class NamedKeyspace(KeyspaceMachine):
 
     @cached_property
     def _handlers(self) -> Handlers:
-        return self._make_handlers({Op.CATALOG_CHANGE: self._change})
+        return self._make_handlers({Op.CATALOG_CHANGE: self._change, Op.KEYSPACE_REPLACE: self._replace})
 
     @property
     def used_bytes(self) -> int:
-        """The size that the quota applies to."""
-        return self.store.sizes()[1] + len(self.lessor) * LEASE_BYTES
+        """The size that the quota applies to: only the tenant's data."""
+        return self.store.sizes()[1] - EMPTY_BYTES + len(self.lessor) * LEASE_BYTES
 
     def usage(self, _quota_bytes: int = 0, /) -> Description:
         return Description(
@@ -140,6 +140,18 @@ class NamedKeyspace(KeyspaceMachine):
                     disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
                     self._add_rows(self.alarms.execute(disarm)[1])
             self._report_access()
+        return reply
+
+    def _replace(self, body: bytes) -> bytes:
+        request = ChangeRequest.FromString(body)
+        catalog.check_version(self.replica.entry, request.id, request.version)
+        old = self._owner.replaced(self.name, request.replaces)
+        reply = self.replica.replace(request, old.replica)
+        delete = ChangeRequest(action=ChangeRequest.DELETE, id=old.id, version=old.replica.entry.version)
+        address = ADDRESS.pack(old.id, keyspaces.ANY_EPOCH)
+        self._owner.execute(address + OWN, Op.CATALOG_CHANGE, delete.SerializeToString())
+        self._owner.index(self)
+        self._report_access()
         return reply
 
     def _delete(self) -> None:
@@ -216,8 +228,8 @@ class NamedKeyspaces:
         self.uncommitted_requests += 1
         return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
 
-    def create(self, body: bytes) -> bytes:
-        """CreateRequest to Description."""
+    def create(self, body: bytes, is_staged: bool = False) -> bytes:
+        """CreateRequest to Description. A copy that `is_staged` is imported beside the one that it will replace."""
         request = CreateRequest.FromString(body)
         if not keyspaces.is_name(request.name):
             raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: {keyspaces.NAME_RULE}"))
@@ -225,7 +237,10 @@ class NamedKeyspaces:
         require(request.nonce < 1 << 31 and (request.lineage or request.importing), "invalid nonce or lineage")
         copies = self._by_name.get(request.name, [])
         is_retry = any(one.id >> 32 == request.nonce for one in copies)
-        if is_retry or any(self.serving(request.name) if request.importing else copies):
+        if is_staged and not is_retry:
+            require(request.importing, "only an import can replace a keyspace")
+            self.replaced(request.name, request.replaces)
+        elif is_retry or any(self.serving(request.name) if request.importing else copies):
             raise ApiError(errors.KEYSPACE_EXISTS)
         number = int.from_bytes(self._database.get(CREATED) or b"") + 1
         require(
@@ -279,6 +294,13 @@ class NamedKeyspaces:
         return (
             one for one in self._by_name.get(name, ()) if one.replica.entry.state in (catalog.ACTIVE, catalog.FROZEN)
         )
+
+    def replaced(self, name: str, keyspace_id: int) -> NamedKeyspace:
+        """The active copy that a restore replaces. Raises ApiError."""
+        old = self.by_id.get(keyspace_id)
+        is_active = old is not None and (old.name, old.replica.entry.state) == (name, catalog.ACTIVE)
+        require(is_active, f'keyspace "{name}" was frozen, moved, deleted or replaced during the restore')
+        return self.by_id[keyspace_id]
 
     def index(self, keyspace: NamedKeyspace) -> None:
         """Updates everything that is derived from a keyspace's entry."""

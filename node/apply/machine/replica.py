@@ -33,7 +33,7 @@ from kvorum.pb.operator_pb2 import (
 IN_ANY_STATE: Final = frozenset(
     {
         *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
-        *(Op.KEYSPACE_CREATE, Op.KEYSPACE_LIST, Op.ACCESS),
+        *(Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE, Op.KEYSPACE_LIST, Op.ACCESS),
         *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN, Op.IS_ROOT, Op.IS_USER, Op.MAY_READ),
         *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MEMBER_LIST),
         *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE),
@@ -90,6 +90,18 @@ class Replica:
             if request.compact_revision >= 0:  # the file's compaction may be unfinished
                 store.compact_to(request.compact_revision, may_hash=False)
         self._save(entry)
+        return self._respond(Description())
+
+    def replace(self, request: ChangeRequest, old: Replica) -> bytes:
+        """Finishes an import as the successor of `old`, which the caller then deletes. Returns a Description."""
+        # A watcher that has seen everything resumes at the old revision + 1, and fails only below the compact revision.
+        revision = max(old._store.revision, request.revision) + 2
+        require(max(revision, old.entry.epoch + 1) < catalog.MAX_NUMBER, "the revision or epoch is too large")
+        request.action = ChangeRequest.FINISH_IMPORT
+        self.change(request.SerializeToString())
+        self._store.keyspace.skip_to(revision)
+        self._store.compact_to(revision, may_hash=False)
+        self._save(catalog.successor(self.entry, old.entry))
         return self._respond(Description())
 
     def retire(self, _body: bytes) -> bytes:

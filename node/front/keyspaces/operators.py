@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
+from kvorum import keyspaces
 from kvorum.errors import Status
 from kvorum.node.front.member import BEARER, Caller, Member, identify, permit
-from kvorum.node.links.requests import Op
+from kvorum.node.links.requests import USER, Op
 from kvorum.timers import CallLater
 
 PERIOD_S: Final = 1.0
@@ -25,8 +26,8 @@ class Operators:
     def __init__(self, member: Member, call_later: CallLater) -> None:
         self._member = member
         self._call_later = call_later
-        self._recent: set[Credential] = set()
-        self._older: set[Credential] = set()
+        self._recent: dict[Credential, str] = {}  # with the user's name
+        self._older: dict[Credential, str] = {}
         self._checking: dict[Credential, list[Checked]] = {}
         self._has_timer = False
 
@@ -37,6 +38,10 @@ class Operators:
         if credential in self._older and credential not in self._checking:
             self.check(credential, lambda _status: None)
         return credential in self._older
+
+    def name_of(self, credential: Credential) -> str:
+        """The user of a credential that was just found valid; empty without authentication."""
+        return self._recent.get(credential) or self._older.get(credential, "")
 
     def check(self, credential: Credential, done: Checked) -> None:
         """Gives `done` the error, or None; possibly synchronously."""
@@ -53,16 +58,16 @@ class Operators:
                 user,
                 Op.IS_ROOT,
                 b"",
-                lambda: self._finish(credential, None),
+                lambda: self._finish(credential, None, user[USER.size :].decode()),
                 lambda code, text: self._finish(credential, Status(code, text)),
             )
 
         identify(self._member, caller, on_user)
 
-    def _finish(self, credential: Credential, status: Status | None) -> None:
-        self._older.discard(credential)
+    def _finish(self, credential: Credential, status: Status | None, name: str = "") -> None:
+        self._older.pop(credential, None)
         if status is None:
-            self._recent.add(credential)
+            self._recent[credential] = name
             if not self._has_timer:
                 self._has_timer = True
                 self._call_later(PERIOD_S, self._age)
@@ -70,7 +75,18 @@ class Operators:
             done(status)
 
     def _age(self) -> None:
-        self._older, self._recent = self._recent, set()
+        self._older, self._recent = self._recent, {}
         self._has_timer = bool(self._older)
         if self._has_timer:
             self._call_later(PERIOD_S, self._age)
+
+
+def credential_of(sink: Any, head: Any, is_operator: bool) -> Credential:
+    """A tenant's call has the operator's token in a field of its own."""
+    metadata = head.metadata
+    token = (
+        metadata.get("token") or metadata.get("authorization")
+        if is_operator
+        else metadata.get(keyspaces.OPERATOR_TOKEN)
+    )
+    return token, sink.peer_common_name

@@ -8,13 +8,13 @@ from typing import Any, Final
 
 from kvorum import errors, keyspaces, methods
 from kvorum.errors import Code, Status
-from kvorum.node.front.keyspaces.operators import Credential, Operators
+from kvorum.node.front.keyspaces.operators import Operators, credential_of
 from kvorum.node.front.keyspaces.scope import OPERATOR_STREAMS, OPERATOR_UNARY, Scope
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.member import Member
 from kvorum.wire.held_stream import HeldStream
 
-UNARY: Final = (*methods.UNARY, *OPERATOR_UNARY)
+UNARY: Final = tuple(dict.fromkeys((*methods.UNARY, *OPERATOR_UNARY)))
 STREAMS: Final = (*methods.STREAMING, *OPERATOR_STREAMS)
 
 HELD_BYTES: Final = 64 << 20
@@ -64,7 +64,7 @@ class KeyspaceRouter:
         if found is None:
             return None
         scope, handler = found
-        if self._member.calls.with_users and not self._operators.knows(_credential(sink, head, scope.is_operator)):
+        if self._member.calls.with_users and not self._operators.knows(credential_of(sink, head, scope.is_operator)):
             return None
         scope.was_used = True
         return handler
@@ -91,18 +91,8 @@ class KeyspaceRouter:
             done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._held_bytes += size_bytes
-            credential = _credential(sink, head, is_operator)
+            credential = credential_of(sink, head, is_operator)
             if self._member.calls.with_users and not self._operators.knows(credential):
                 self._operators.check(credential, on_checked)
             else:
                 on_checked(None)
-
-
-def _credential(sink: Any, head: Any, is_operator: bool) -> Credential:
-    metadata = head.metadata
-    token = (
-        metadata.get("token") or metadata.get("authorization")
-        if is_operator
-        else metadata.get(keyspaces.OPERATOR_TOKEN)
-    )
-    return token, sink.peer_common_name

@@ -13,6 +13,7 @@ from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.interfaces import Calls
+from kvorum.node.front.keyspaces.audit import CHANGE_PASSWORD, Audit
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member, guarded
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
@@ -28,6 +29,7 @@ OPERATOR_UNARY: Final = (
     methods.OPERATOR_CHANGE,
     methods.OPERATOR_REPLICATE,
     methods.OPERATOR_HASH_KV,
+    CHANGE_PASSWORD,
 )
 OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
 
@@ -43,6 +45,7 @@ class Shared(NamedTuple):
     new_tokens: Callable[[Calls, str], Tokens]
     new_deliveries: Callable[..., Deliveries]
     random_id: Callable[[], int]
+    audit: Audit | None = None
 
 
 class _OperatorTokens:
@@ -87,6 +90,12 @@ class Scope:
 
     def handler(self, method: str) -> Callable[..., Any]:
         """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
+        handler, audit = self._handler(method), self._shared.audit
+        return (
+            audit.wrap(self.member.calls, self.keyspace_id, method, handler) if audit and self.is_operator else handler
+        )
+
+    def _handler(self, method: str) -> Callable[..., Any]:
         member, shared = self.member, self._shared
         match method.rpartition("/")[0].rpartition(".")[2], method:
             case _, methods.SNAPSHOT | methods.OPERATOR_SNAPSHOT:

@@ -165,7 +165,7 @@ def _keyspace_status(sink: Sink, token: int, of_member: bytes, described: bytes 
         return
     response, keyspace = StatusResponse.FromString(of_member), Description.FromString(described)
     response.header.revision = keyspace.header.revision
-    response.dbSize = response.dbSizeInUse = keyspace.used_bytes
+    response.dbSize = response.dbSizeInUse = max(1, keyspace.used_bytes)  # etcdctl divides by it
     response.dbSizeQuota = keyspace.quota_bytes or -1
     response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
     response.errors.extend(

@@ -16,6 +16,15 @@ from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
 
+def _logged_op(op: Op, message: bytes) -> Op:
+    """The requests of a restore have operations of their own, because earlier releases would ignore their fields."""
+    if op == Op.KEYSPACE_CREATE and CreateRequest.FromString(message).replaces:
+        return Op.KEYSPACE_STAGE
+    if op == Op.CATALOG_CHANGE and ChangeRequest.FromString(message).action == ChangeRequest.REPLACE:
+        return Op.KEYSPACE_REPLACE
+    return op
+
+
 def unary(member: Member) -> dict[str, GuardedHandler]:
     """The unary methods of kvorum.Operator by path."""
     calls = member.calls
@@ -32,7 +41,7 @@ def unary(member: Member) -> dict[str, GuardedHandler]:
         elif too_large(member.limits, message):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         elif op < Op.RANGE:
-            calls.propose(sink, token, op, message, caller.user)
+            calls.propose(sink, token, _logged_op(op, message), message, caller.user)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
             calls.leader_reads.ask(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:

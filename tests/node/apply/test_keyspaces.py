@@ -199,7 +199,7 @@ def test_tokens_are_bound_to_keyspace_and_epoch(member):
 
 def test_a_quota_stops_one_keyspace_and_a_full_disk_all(member):
     small, other = member.create("a", settings={"quota_bytes": 50_000}), member.create("b")
-    put = rpc.PutRequest(key=b"k", value=bytes(40_000))
+    put = rpc.PutRequest(key=b"k", value=bytes(50_000))
     member.write(small, put)
     member.wait(0.1)
     assert member.outcome(small, put) == errors.NO_SPACE
@@ -331,3 +331,53 @@ def test_metrics_show_only_the_fullest_and_the_busiest(member, monkeypatch):
     found = metrics.KeyspaceMetrics(member.machine.named.by_id).snapshot(0)
     assert found["kvorum_keyspace_keys"] == [[["full", "active"], 1], [["busy", "active"], 0]]
     assert [["active"], 3] in found["kvorum_keyspaces"]
+
+
+def test_empty_keyspace_uses_none_of_its_quota(member):
+    ours = member.create("a", settings={"quota_bytes": 16 << 10})
+    member.wait(0.1)
+    assert (member.describe(ours).used_bytes, list(member.describe(ours).alarms)) == (0, [])
+    member.write(ours, rpc.PutRequest(key=b"k"))
+
+
+def logged(member, op, address, request):
+    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(op, request.SerializeToString(), OWN, address)])
+    return member._response(member.shell.entries(normal(batch, term=member.term)))
+
+
+def test_replacement_is_one_step_that_needs_its_own_operations_and_an_active_keyspace(member):
+    old, other = member.create("a"), member.create("b")
+    member.fill(old)
+    before = member.describe(old)
+    create = CreateRequest(name="a", nonce=9, importing=True, replaces=before.entry.id)
+    assert member.outcome(b"", create) == errors.KEYSPACE_EXISTS, "as in earlier releases"
+    staged = Description.FromString(logged(member, Op.KEYSPACE_STAGE, b"", create)).entry
+    assert logged(member, Op.KEYSPACE_STAGE, b"", create) == errors.KEYSPACE_EXISTS
+    new = ADDRESS.pack(staged.id, 0)
+    member.send(new, rows=[Row(key=(2).to_bytes(8) + b"_" + bytes(8), value=b"\n\1k\x10\2\x18\2\x20\1")])
+
+    def replace(address=new, **changed):
+        fields = {"id": staged.id, "version": 1, "revision": 2, "compact_revision": -1, "replaces": before.entry.id}
+        return logged(member, Op.KEYSPACE_REPLACE, address, ChangeRequest(action="REPLACE", **fields | changed))
+
+    with pytest.raises(ApiError, match="unknown action"):
+        member.change(new, "REPLACE", replaces=before.entry.id)
+    assert "unknown action" in replace(b"").message
+    assert "incomplete" in replace(revision=3).message
+    assert "during the restore" in replace(replaces=member.describe(other).entry.id).message
+    assert "active" in replace(old[:8] + bytes(8), id=before.entry.id).message
+    member.change(old, "FREEZE", attempt=Attempt(id=1))
+    assert "during the restore" in replace().message
+    member.change(old, "THAW", attempt=Attempt(id=1))
+    member.change(old, "UPDATE", settings={"quota_bytes": 10**6})
+    last = rpc.PutResponse.FromString(member.write(old, rpc.PutRequest(key=b"late"))).header.revision
+
+    assert Description.FromString(replace()).compact_revision > last + 1
+    assert replace() == errors.ENTRY_CHANGED
+    for _ in range(2):
+        member.wait(1)
+        assert member.read(old, Op.RANGE, ALL) == errors.NO_KEYSPACE
+        found = rpc.RangeResponse.FromString(member.read(ADDRESS.pack(staged.id, 2), Op.RANGE, ALL))
+        assert ([kv.key for kv in found.kvs], found.header.revision) == ([b"k"], last + 2)
+        assert (member.describe(new).quota_bytes, member.describe(new).entry.lineage) == (10**6, 1)
+        member.restart()

@@ -7,16 +7,18 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
 
+import jwt
 import pytest
 
-from kvorum import AuthError, EtcdError, NoSpace, PermissionDenied
+from kvorum import AuthError, Compacted, EtcdError, NoSpace, PermissionDenied
 from kvorum.client import api
 from kvorum.keyspaces import path_prefix
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest
 from kvorum.replication.keyspace import CHANGE, DESCRIBE
-from loadtest.harness.launcher import wait_until
-from tests.kvorum.utl.commands import save
+from loadtest.harness.launcher import Kind, wait_until
+from tests.keyspaces import create_keyspace
+from tests.kvorum.utl.commands import save, tool
 from tests.servers import start_kvorum, start_reference
 
 ROOT = {"user": "root", "password": "operator"}
@@ -85,13 +87,14 @@ def test_life_cycle(clusters):
     assert "must be a size" in ctl(east, "keyspace create b --quota=much", 128)
     assert "does not exist" in ctl(east, "--keyspace=b get k", 2)
     with east.client(keyspace="alpha", **ROOT) as db:
+        assert db.call(api.STATUS, rpc.StatusRequest()).dbSize == 1, "etcdctl 3.7 divides by it"
         with db.watch("k") as changes, db.lock("l"):
             ctl(east, "--keyspace=alpha put k v")
             assert changes.next(30).revision == 3
         assert east.client(**ROOT).get("k") is None
         with pytest.raises(PermissionDenied):
             db.call(api.DEFRAGMENT, rpc.DefragmentRequest())
-        db.put("k", bytes(100_000))
+        db.put("k", bytes(110_000))
         wait_until(lambda: db.status().errors, "the alarm")
         with pytest.raises(NoSpace):
             db.put("k", "v")
@@ -216,3 +219,118 @@ def test_etcd_is_imported_and_followed(clusters, tmp_path):
         subprocess.run([*cutover, f"--stop-source=kill -9 {etcd.pid}"], check=True, timeout=60)
         etcd.kill()
     assert east.client(keyspace="live", **ROOT).hash_keys().hash == expected
+
+
+def logged_requests(server, name):
+    lines = server.logged("operator request for a keyspace")
+    return [(line["request"], line["operator"]) for line in lines if line["keyspace"] == name]
+
+
+def test_operator_saves_and_resets_a_password_without_a_login_in_the_keyspace(clusters, tmp_path):
+    east, _ = clusters
+    ctl(east, "keyspace create locked")
+    enable_auth(east.client(keyspace="locked", **ROOT), "forgotten")
+    ctl(east, f"--keyspace=locked snapshot save {tmp_path}/locked.db")
+    ctl(east, "--keyspace=locked user passwd root --interactive=false", answer="new\n")
+    with east.client(keyspace="locked", keyspace_user="root", keyspace_password="new", **ROOT) as db:
+        db.put("k", "v")
+    assert logged_requests(east, "locked") == [("snapshot", "root"), ("change password", "root")]
+    assert "user name is empty" in ctl(east, "--keyspace=locked get k", 1), "other requests still need that login"
+
+    with east.client(**ROOT) as db:
+        db.add_user("guest", "guest")
+    method = api.USER_CHANGE_PASSWORD
+    path = path_prefix(int(copies(east, "locked")[0]["id"], 16), 0) + method.path
+    for login in ({}, {"user": "guest", "password": "guest"}):
+        with east.client(**login) as db, pytest.raises(AuthError):
+            db.call(api.Method(path, method.request, method.reply), method.request(name="root", password="x"))
+
+
+@pytest.fixture(scope="module")
+def backup(clusters, tmp_path_factory):
+    """A cluster snapshot, in which the keyspace "saved" has three keys at revision 4."""
+    _, west = clusters
+    ctl(west, "keyspace create saved --quota=1GB")
+    with west.client(keyspace="saved", **ROOT) as db:
+        db.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=700))
+        for key in "abc":
+            db.put(key, "old", lease=7)
+    path = tmp_path_factory.mktemp("backup") / "cluster.db"
+    ctl(west, f"snapshot save {path}")
+    return path
+
+
+def test_restore_replaces_the_data_keeps_the_settings_and_fails_watches(clusters, backup):
+    east, _ = clusters
+    ctl(east, "keyspace create restored --quota=5MB --auto-compaction-retention=1")
+    line = f"keyspace restore restored {backup}"
+    with east.client(keyspace="restored", **ROOT) as db, db.watch("new") as changes:
+        for _ in range(10):
+            db.put("new", "v")
+            last = changes.next(30).revision
+        assert "select a keyspace with --from-keyspace" in ctl(east, f"{line} --yes", 128)
+        assert 'no keyspace "other"' in ctl(east, f"{line} --from-keyspace=other --yes", 1)
+        assert "not confirmed" in ctl(east, f"{line} --from-keyspace=saved", 1, "no\n")
+        assert db.get("new").version == 10
+        assert "with 3 keys" in ctl(east, f"{line} --from-keyspace=saved --yes")
+        with pytest.raises(Compacted):
+            changes.next(30)
+        assert (db.get("new"), db.get("a").lease) == (None, 7)
+        assert db.put("new", "v").revision > last
+    (found,) = copies(east, "restored")
+    assert (found["quota_bytes"], found["retention_seconds"], found["epoch"]) == (5_000_000, 3600, 2)
+    assert logged_requests(east, "restored") == [("restore", "root")]
+
+
+def test_import_bumps_the_revision_or_warns(clusters, backup):
+    east, _ = clusters
+    line = f"{backup} --from-keyspace=saved"
+    assert "set together" in ctl(east, f"keyspace import bumped {line} --bump-revision=100", 128)
+    done = ctl(east, f"keyspace import bumped {line} --bump-revision=100 --mark-compacted")
+    assert "revision 104, with 3 keys" in done
+    with east.client(keyspace="bumped", **ROOT) as db, pytest.raises(Compacted), db.watch("a", after=50) as changes:
+        changes.next(30)
+    assert copies(east, "bumped")[0]["quota_bytes"] == 10**9
+    done = subprocess.run(command(east, f"keyspace import plain {line}"), capture_output=True, text=True, timeout=60)
+    assert "revision 4, with 3 keys" in done.stdout and "misses events" in done.stderr
+
+
+def test_status_and_hashkv_cover_each_keyspace_of_a_cluster_snapshot(clusters, backup, tmp_path):
+    _, west = clusters
+
+    def report(*arguments):
+        return json.loads(tool(Kind.KVORUM, *arguments, "-w=json").stdout)
+
+    def saved(*arguments):
+        return next(one for one in report(*arguments)["keyspaces"] if one["name"] == "saved")
+
+    own = report("snapshot", "status", ctl(west, f"--keyspace=saved snapshot save {tmp_path}/own.db").split()[3])
+    status = saved("snapshot", "status", backup)
+    assert (status["hash"], status["revision"], status["totalKey"]) == (own["hash"], 4, 3)
+    assert "keyspaces" not in own
+    with west.client(keyspace="saved", **ROOT) as db:
+        assert saved("hashkv", backup)["hash"] == db.hash_keys().hash
+        assert report("hashkv", backup, "--keyspace=saved", "--rev=3")["hash"] == db.hash_keys(revision=3).hash
+    for form, text in (("simple", "\nsaved, active, "), ("table", " saved "), ("fields", '"Keyspace" : saved\n')):
+        assert text in tool(Kind.KVORUM, "snapshot", "status", backup, f"-w={form}").stdout
+
+
+def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_keyspace(tmp_path):
+    (tmp_path / "secret").write_bytes(secret := bytes(range(64)))
+    with start_kvorum({"auth-token": f"jwt,sign-method=HS256,priv-key={tmp_path}/secret"}) as server:
+        entry = create_keyspace(server, "a")
+        with server.client(keyspace="a") as db:
+            enable_auth(db, "tenant")
+            revision = db.call(api.AUTH_STATUS, rpc.AuthStatusRequest()).authRevision
+        claims = {"keyspace_user": "root", "keyspace": f"{entry.id:x}.{entry.epoch}", "revision": revision}
+        manual = (Path(__file__).parents[4] / "docs/operations/security.md").read_text()
+        assert all(f"`{claim}`" in manual for claim in claims)
+
+        def put(**changed):
+            with server.client(token=jwt.encode(claims | changed, secret, "HS256")) as db:
+                path = path_prefix(entry.id, entry.epoch) + api.PUT.path
+                db.call(api.Method(path, api.PUT.request, api.PUT.reply), rpc.PutRequest(key=b"k"))
+
+        put()
+        with pytest.raises(AuthError):
+            put(keyspace=f"{entry.id:x}.2")

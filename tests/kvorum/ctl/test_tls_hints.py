@@ -1,0 +1,36 @@
+"""A command that lacks TLS flags for one of its clusters names those flags."""
+
+import subprocess
+
+import pytest
+
+from loadtest.harness.fleet import running_fleet
+from loadtest.harness.replicas import tool
+from tests.keyspaces import create_keyspace
+from tests.servers import start_kvorum
+
+
+@pytest.fixture(scope="module")
+def names():
+    with running_fleet(1, flags={"bcrypt-cost": "4"}) as fleet, start_kvorum() as plain:
+        create_keyspace(plain, "a")
+        yield {"plain": plain.address, "tls": fleet.clusters[0].addresses[0], "ca": fleet.clusters[0].tls.ca}
+
+
+@pytest.mark.parametrize(
+    ("line", "flag"),
+    [
+        ("--endpoints={plain} keyspace move a --to={tls}", "pass --to-cacert"),
+        ("--endpoints={plain} keyspace move a --to=https://{tls}", "Check --to-cacert"),
+        ("--endpoints={plain} keyspace move a --to={tls} --to-cacert={ca}", "--to-cert and --to-key"),
+        ("--endpoints={tls} keyspace move a --to={plain}", "pass --cacert"),
+        ("--endpoints={plain} --keyspace=b replica follow --source={tls}", "pass --source-cacert"),
+        ("--endpoints={plain} migrate --into=v2 --source={tls}", "pass --source-cacert"),
+        ("--endpoints={tls} snapshot save {ca}.db", "pass --cacert"),
+    ],
+)
+def test_error_names_the_missing_flag(names, line, flag):
+    done = subprocess.run(
+        [tool("kvorumctl"), *line.format(**names).split()], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode and flag in done.stderr

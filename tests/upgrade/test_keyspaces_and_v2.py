@@ -1,0 +1,135 @@
+"""A rolling upgrade from 0.7.0 with keyspaces and v2 data, on three members with mTLS and authentication."""
+
+import subprocess
+from contextlib import closing
+from functools import partial
+from itertools import count, takewhile
+
+import pytest
+
+from kvorum import Client, errors
+from kvorum.client import api
+from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, DescribeRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest
+from kvorum.replication.keyspace import CHANGE, DESCRIBE
+from loadtest.harness.launcher import wait_until
+from loadtest.harness.replicas import tool
+from tests.upgrade.releases import WITH_V2, export, install, release_of
+from tests.upgrade.test_rolling_upgrade import REPEATS, TIMEOUT_S, secure_cluster, writing
+from tests.v2 import FLAGS, V2
+
+TENANT = {"keyspace": "alpha", "keyspace_user": "root", "keyspace_password": "tenant"}
+
+
+@pytest.fixture
+def cluster(tmp_path, tls):
+    with closing(secure_cluster(tmp_path, tls, export(WITH_V2, tmp_path), FLAGS)) as cluster:
+        cluster.start()
+        yield cluster
+
+
+def enable_auth(db, password):
+    db.add_user("root", password)
+    db.grant_role("root", "root")
+    db.enable_auth()
+
+
+def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tls, tmp_path):
+    assert {release_of(member) for member in cluster.members} == {"0.7.0"}
+    with Client(cluster.addresses, tls=tls, timeout=TIMEOUT_S) as db:
+        enable_auth(db, "secret")
+    connect = partial(Client, tls=tls, user="root", password="secret", timeout=TIMEOUT_S)
+    first, _, last = cluster.members
+    acknowledged, v2_keys, numbers = {}, {}, count()
+
+    def ctl(member, line):
+        flags = f"--endpoints={member.address} --cacert={tls.ca} --cert={tls.certificate} --key={tls.key}"
+        flags += f" --user=root:secret --dial-timeout={TIMEOUT_S}s --command-timeout={TIMEOUT_S}s"
+        command = [tool("kvorumctl"), *flags.split(), *line.split()]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT_S)
+        return done.stderr if done.returncode else None
+
+    def v2(member):
+        with V2(member.address, tls) as probe:
+            wait_until(lambda: probe.get("/", quorum="true").status == 200, "a leader", TIMEOUT_S)
+        return V2(member.address, tls)
+
+    def write_v2():
+        for member in cluster.running:
+            with v2(member) as db:
+                for number in (next(numbers), next(numbers)):
+                    node = db.call("POST", "keys/queue", form={"value": number, "ttl": 3600}).json["node"]
+                    v2_keys[node["key"]] = node["value"]
+                oldest = min(v2_keys)
+                assert db.delete(oldest).status == 200
+                del v2_keys[oldest]
+                assert {one["key"]: one["value"] for one in db.get("/queue").json["node"]["nodes"]} == v2_keys
+
+    def renew_under_nospace():
+        with connect(first.address) as db, v2(first) as tree:
+            tree.set("/leader", "me", ttl=3600)
+            db.call(api.ALARM, AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+            response = tree.set("/leader", "me", ttl=3600, prevValue="me")
+            db.call(api.ALARM, AlarmRequest(action="DEACTIVATE", memberID=1, alarm="NOSPACE"))
+        return response.json.get("cause")
+
+    def describe():
+        with connect(first.address) as db:
+            return db.call(DESCRIBE, DescribeRequest(v2=True))
+
+    def change(action, **fields):
+        entry = describe().entry
+        with connect(first.address) as db:
+            db.call(CHANGE, ChangeRequest(action=action, id=entry.id, version=entry.version, **fields))
+
+    restore = f"keyspace restore beta {tmp_path}/beta.db --yes"
+    for line in ("keyspace create alpha", "keyspace create beta", f"--keyspace=beta snapshot save {tmp_path}/beta.db"):
+        assert ctl(first, line) is None
+    with connect(cluster.addresses, keyspace="alpha") as db:
+        enable_auth(db, "tenant")
+    tenant = partial(connect, cluster.addresses, **TENANT)
+
+    with tenant() as db, db.lease(ttl=60) as lease, db.watch(prefix="k/", after=1) as changes:
+        db.put("leased", "alive", lease=lease)
+        with writing(tenant, acknowledged) as progress:
+            for member in cluster.members:
+                progress()
+                write_v2()
+                if member is last:
+                    for rejected in (ctl(first, restore), ctl(last, restore)):
+                        assert 'capability "keyspace-restore" requires an upgrade' in rejected
+                    cause = renew_under_nospace()
+                    assert errors.NO_SPACE.message in cause and 'capability "v2-overwrite"' in cause
+                    assert f"({last.name}, release 0.7.0)" in cause and not describe().v2.all_members_stop
+                    # The earlier release still takes this write. The others must store it too.
+                    change("LINK", new_id=1, lineage=1)
+                    change("FREEZE", attempt=Attempt(id=1))
+                    with V2(first.address, tls) as new, v2(last) as old:
+                        assert new.set("/frozen").json["cause"] == errors.IS_FROZEN.message
+                        assert old.set("/frozen", "old release").status == 201
+                    change("THAW", attempt=Attempt(id=1))
+                member.kill() if member is last else member.stop()  # the last one replays its log
+                progress()
+                install(member, None)
+                member.start()
+            progress()
+            write_v2()
+        end = db.put("k/end", "k/end" * REPEATS).revision
+        before_end = takewhile(lambda change: change.revision < end, changes)
+        watched = [(event.key, change.revision) for change in before_end for event in change]
+        assert [revision for _, revision in watched] == list(range(3, end))
+        assert acknowledged.items() <= set(watched)
+
+        assert renew_under_nospace() is None and ctl(last, restore) is None
+        assert describe().v2.all_members_stop
+        states = set()
+        for member in cluster.members:
+            assert not member.logged("process failed")
+            with connect(member.address, **TENANT) as direct, v2(member) as tree:
+                stored = {(item.key, item.value) for item in direct.scan(prefix="k/")}
+                assert stored == {(key, key * REPEATS) for key, _ in [*watched, (b"k/end", end)]}
+                assert direct.get("leased").value == b"alive"
+                frozen = tree.get("/frozen")
+                assert frozen.json["node"]["value"] == "old release"
+                states.add((direct.hash_keys(revision=end), frozen.index))
+        assert len(states) == 1
