@@ -10,7 +10,12 @@ ROOT = Path(__file__).parents[2]
 LAYERS = (
     ("kvorum",),
     ("kvorum.client",),
-    ("kvorum.node.backup.page", "kvorum.node.backup.reader", "kvorum.node.backup.checksum"),
+    (
+        "kvorum.node.backup.page",
+        "kvorum.node.backup.reader",
+        "kvorum.node.backup.checksum",
+        "kvorum.node.backup.contents",
+    ),
     ("kvorum.ctl", "kvorum.replication"),
     ("kvorum.etcd3", "kvorum.embed", "kvorum.pytest_plugin"),
     ("kvorum.node", "kvorum.node.links", "kvorum.node.raft.core", "kvorum.node.backup"),

@@ -12,6 +12,7 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.cli.progress_bar import ProgressBar
 from kvorum.ctl.operator_commands import SETTINGS
 from kvorum.ctl.subcommands.operator import Run, checked_name, operator_command
+from kvorum.ctl.subcommands.replica_shell import command_line
 from kvorum.ctl.text.replica_status import lines, status_of
 from kvorum.durations import format_duration
 from kvorum.node.backup import checksum
@@ -192,9 +193,8 @@ async def restore(run: Run) -> None:
 async def move(run: Run) -> None:
     """Runs `keyspace move`."""
     name = _name(run)
-    mover = Move(
-        run.keyspaces, run.importer(Keyspaces(run.other("to", "target"), run.host), name), run.freeze_timeout_s
-    )
+    importer = run.importer(Keyspaces(run.other("to", "target"), run.host), name)
+    mover = Move(run.keyspaces, importer, run.freeze_timeout_s, command_line(run, "keyspace", "move", name, "--abort"))
     if run.given["abort"]:
         await mover.abort()
         run.show(f"Keyspace {name} stays at its source\n", _fields(run, await run.keyspaces.find(name)))

@@ -55,9 +55,9 @@ class Audit:
             else:
                 handler(sink, token, head, message)
 
-        return {methods.OPERATOR_SNAPSHOT: stream, methods.OPERATOR_CHANGE: unary, CHANGE_PASSWORD: unary}.get(
-            method, handler
-        )
+        if method == methods.OPERATOR_SNAPSHOT:
+            return stream
+        return unary if method in (methods.OPERATOR_CHANGE, CHANGE_PASSWORD) else handler
 
 
 def _fields(method: str, message: bytes) -> dict[str, str]:

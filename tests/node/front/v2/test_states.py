@@ -9,6 +9,7 @@ from kvorum.pb.operator_pb2 import Attempt, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
 from loadtest.harness.replicas import tool
 from tests.calls import Api
+from tests.kvorum.utl.commands import save
 from tests.node.test_keyspace_states import change
 from tests.servers import start_kvorum
 from tests.v2 import FLAGS, V2
@@ -27,7 +28,7 @@ def causes(db):
     return {(one.status, one.json.get("cause")) for one in (*responses, db.get("/lock", wait="true", waitIndex=1))}
 
 
-def test_frozen_or_retired_cluster_serves_keys_only_to_migrate(server):
+def test_frozen_or_retired_cluster_serves_keys_only_to_migrate(server, tmp_path):
     with V2(server.address) as db, Api(server.address) as api:
         index = db.set("/lock", "owner", ttl=600).index
         with db.open("keys/lock") as watch:
@@ -41,6 +42,8 @@ def test_frozen_or_retired_cluster_serves_keys_only_to_migrate(server):
         assert causes(db) == {(500, errors.IS_RETIRED.message)}
         summary = api(DescribeRequest(v2=True)).v2
         assert (summary.nodes, summary.more, summary.all_members_stop) == (1, False, True)
+        status = [tool("kvorumutl"), "snapshot", "status", save(server.address, tmp_path / "retired.db")]
+        assert subprocess.check_output(status, text=True, timeout=60).endswith("\nv2 nodes: 1\n")
         with start_kvorum(FLAGS) as target, V2(target.address) as copy, Api(target.address) as target_api:
             change(target_api, "RETIRE")
             line = f"migrate --into=v2 --source={server.address} --endpoints={target.address}"
