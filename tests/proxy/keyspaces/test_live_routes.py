@@ -24,6 +24,7 @@ from loadtest.harness.fleet import running_fleet, tenant
 from loadtest.harness.launcher import reference_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool
 from loadtest.harness.secure_cluster import PASSWORD
+from tests.servers import start_proxy
 
 TENANTS = [
     *map(tenant, ("moving", "east", "west", "late", "slow", "twice", "small", "old", "frozen0", "frozen1")),
@@ -364,3 +365,14 @@ def test_tenant_fails_over_while_the_default_keyspace_is_retired_and_without_a_q
             stack.callback(member.resume)
             member.suspend()
             wait_until(lambda request=request: not fails(lambda: db.call(api.RANGE, request), ""), "the failover", 60)
+
+
+def test_catalog_is_read_from_kvorum_when_the_endpoints_include_etcd(kvorum_server, reference_server, tmp_path):
+    file = tmp_path / "tenants.yaml"
+    file.write_text("tenants: [{name: a, keyspace: absent, default: true}]")
+    with (
+        start_proxy([reference_server.address, kvorum_server.address], {"namespaces-file": str(file)}) as proxy,
+        Client([proxy.address], timeout=30) as db,
+    ):
+        wait_until(lambda: fails(lambda: db.get("k"), '"absent" does not exist'), "the error of kvorum's catalog")
+        assert any(line["cluster"].startswith("default/") for line in proxy.logged("read the catalog"))
