@@ -19,6 +19,7 @@ from kvorum.ctl.migrate.v3_target import V3Target
 from kvorum.ctl.v2.client import Access, endpoint
 from kvorum.ctl.v2.client import Client as V2Client
 from kvorum.ctl.v2.responses import V2Error
+from kvorum.errors import IS_REPLICA
 from kvorum.limits import V2_LISTING_ADVICE
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.launcher import Kind
@@ -362,6 +363,8 @@ def test_into_the_v2_tree_of_a_replica():
     ):
         pair.source.set("/d/k", "v", ttl=1000)
         assert pair.migrate("--into v2") == (0, 2, 0, {})
+        assert pair.target.get("/d/k").json["cause"] == pair.target.set("/d/k").json["cause"] == IS_REPLICA.message
+        command(f"--endpoints {replica.members[0].address} replica promote --force --yes")
         assert contents(pair.target) == contents(pair.source)
 
 
