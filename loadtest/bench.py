@@ -4,8 +4,8 @@ One run starts both servers and loads them alternately; each result is the media
 only the ratio within one run is meaningful. Every response and event is checked, so errors never count as throughput.
 loadtest/suite/targets.py defines the measurements, targets and goals.
 
-The production cases run first and need Go. They print each step as kvorum/etcd=ratio: time and CPU in s, latency in ms,
-totals in MiB. Results are saved after every round.
+The production and link cases run first and need Go. Production prints each step as kvorum/etcd=ratio: time and CPU in
+s, latency in ms, totals in MiB. Results are saved after every round.
 """
 
 import argparse
@@ -34,6 +34,7 @@ from loadtest.suite.client_bench import ClientBench, of_clients
 from loadtest.suite.cluster_bench import ClusterBench, both_clusters
 from loadtest.suite.gateway_bench import GatewayBench, of_gateways
 from loadtest.suite.import_bench import ImportBench, of_imports
+from loadtest.suite.link_bench import LinkBench, of_links
 from loadtest.suite.loads import (
     FULL,
     LIST_KEYS,
@@ -162,9 +163,9 @@ def of_clusters(sizes: Sizes) -> Iterator[ClusterBench]:
         yield ClusterBench(sizes, pair)
 
 
-AnyBench = Bench | ClusterBench | GatewayBench | ProxyBench | ClientBench | ImportBench | ToolBench
+AnyBench = Bench | LinkBench | ClusterBench | GatewayBench | ProxyBench | ClientBench | ImportBench | ToolBench
 
-GROUPS = ("production", "single", "cluster", "gateway", "proxy", "client", "import", "tool")
+GROUPS = ("production", "link", "single", "cluster", "gateway", "proxy", "client", "import", "tool")
 """The cases of a group share their setup. Groups are measured in this order."""
 
 
@@ -238,8 +239,8 @@ def chosen_cases(args: argparse.Namespace) -> list[str]:
         return ordered(list(set(itertools.chain(*args.case))))
     if go_load.has_go():
         return ordered(list(CASES))
-    print(f"skipping the production cases: {go_load.NEEDS_GO}", file=sys.stderr)
-    return ordered([case for case in CASES if group_of(case) != "production"])
+    print(f"skipping the production and link cases: {go_load.NEEDS_GO}", file=sys.stderr)
+    return ordered([case for case in CASES if group_of(case) not in ("production", "link")])
 
 
 def announced_rounds(case: str, args: argparse.Namespace) -> Iterator[None]:
@@ -268,6 +269,7 @@ def production_rounds(
 def all_rounds(args: argparse.Namespace, sizes: Sizes, failures: list[str]) -> Generator[tuple[str, Round], None, None]:
     load_with = h2load if args.generator == "h2load" else own_load
     benches: dict[str, Callable[[], AbstractContextManager[AnyBench]]] = {
+        "link": lambda: of_links(sizes),
         "single": lambda: of_single_members(sizes, load_with),
         "cluster": lambda: of_clusters(sizes),
         "gateway": lambda: of_gateways(sizes),

@@ -37,7 +37,7 @@ from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.telemetry.log_output import dropped_lines
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
-from kvorum.wire.server import Server
+from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.wire.tls import Reloadable
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
@@ -85,6 +85,7 @@ class Proxy:
             http1=http,
             # Browsers and curl use non-gRPC HTTP/2 only over TLS (HT21).
             http2=http if self._listen_tls is not None else None,
+            on_violation=RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic).tell,
         )
         self._metrics_server = Server(unary={}, streams={}, limits=limits, http1=operator_pages, http2=operator_pages)
 
@@ -205,6 +206,7 @@ def server_limits(config: ProxyConfig) -> ServerLimits:
     return ServerLimits(
         turn_bytes=256 << 10,  # other tenants wait while this much of a large response is encrypted
         message_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
+        max_stream_window_bytes=config.max_send_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time_s=config.keepalive.min_time_s,
         keepalive_interval_s=config.keepalive.interval_s,

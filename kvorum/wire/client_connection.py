@@ -27,6 +27,9 @@ _TIMEOUTS_IN_MS: Final = (0.1, 90_000)
 RequestForm = tuple[int, bytes, Callable[..., bytes]]
 """(HEADERS length and type, header block, a function that packs them with the DATA header and message prefix)."""
 
+_BYTES_PER_S: Final = 512 << 20
+"""Windows are sized for this throughput, which is above what a client can process."""
+
 _SPARE_IDS: Final = 2**28  # twice the ids left when a server sends GOAWAY: an hour at full load
 
 
@@ -44,9 +47,9 @@ class ClientConnection(Connection):
         "_largest_whole",
         "_low_window",
         "_most_calls",
+        "_opened_at",
         "_pinged_at",
         "_reply_form",
-        "_stream_window",
         "_unprocessed",
         "client_limits",
         "ended",
@@ -103,7 +106,7 @@ class ClientConnection(Connection):
         self._low_window = limits.connection_window_bytes >> 1
         self._largest_request = 0
         """The largest request that fits in a stream window and one frame."""
-        self._stream_window = limits.stream_window_bytes
+        self._opened_at: float | None = now
         self._common_fields: tuple[list[hpack.Field], list[hpack.Field]] = (
             [(b":method", b"POST"), (b":scheme", scheme.encode()), (b":authority", authority.encode())],
             [
@@ -154,7 +157,7 @@ class ClientConnection(Connection):
         self.next_id = stream_id + 2
         call.id = stream_id
         call.send_window = self.peer_initial_window
-        call.recv_window = self._stream_window
+        call.recv_window = self.stream_window
         call.connection = self
         streams[stream_id] = call
         deadline_at = call.deadline_at
@@ -312,6 +315,11 @@ class ClientConnection(Connection):
             self._most_calls = self.peer_max_streams
         self.room()
 
+    def _on_settings_ack(self) -> None:
+        if self._opened_at is not None:  # the first acknowledgement took one round trip
+            self.grow_windows(int((self.now - self._opened_at) * _BYTES_PER_S))
+            self._opened_at = None
+
     def _on_headers(self, stream_id: int, head: ReplyHead, end_stream: bool) -> None:
         call = self.streams.get(stream_id)
         if head.ends and end_stream and call is not None and call.head is not None and not call.remote_closed:
@@ -420,8 +428,8 @@ class ClientConnection(Connection):
         super()._forget(stream)
         self._held_ends.pop(stream.id, None)
         if stream.reader is not None:
-            self.unfinished_bytes -= stream.reader.held_bytes
-            stream.reader = None
+            reader, stream.reader = stream.reader, None
+            self.on_delivered(stream, reader.held_bytes)
 
     def lost(self, text: str) -> None:
         self._most_calls = 0
@@ -498,7 +506,7 @@ class ClientConnection(Connection):
                 return
             if message is None:
                 return
-            self.unfinished_bytes -= before - call.reader.held_bytes
+            self.on_delivered(call, before - call.reader.held_bytes)
             call.on_message(message)
 
     def _end(self, call: ClientCall, head: ReplyHead) -> None:

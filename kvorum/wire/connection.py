@@ -9,20 +9,22 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire import frames, hpack
-from kvorum.wire.flood_control import FloodControl, ProtocolViolation
-from kvorum.wire.flow import Stream
+from kvorum.wire.flood_control import ProtocolViolation
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ConnectionLimits
+from kvorum.wire.receive_windows import ReceiveWindows
 
 __all__ = ["Connection", "ProtocolViolation"]
 
 _VARIED_HEADS: Final = 16
 """Cached header blocks with a grpc-timeout: calls that start together often have the same one."""
 
+_INPUT_GAP_S: Final = 0.1
+
 _RESET_MEMORY: Final = 1024  # ids of locally reset streams, whose late frames are not protocol errors
 
 
-class Connection(FloodControl):
+class Connection(ReceiveWindows):
     """One end of an HTTP/2 connection. Subclasses are the gRPC server's and the client's side."""
 
     __slots__ = (
@@ -35,29 +37,21 @@ class Connection(FloodControl):
         "_rest",
         "_settings_seen",
         "_varied_blocks",
-        "closed",
         "encoder",
         "fault",
         "goaway_sent",
         "last_received",
         "peer_max_streams",
-        "unfinished_bytes",
     )
-
-    is_client = False
 
     def __init__(self, limits: ConnectionLimits, wake: Callable[[Any], None], now: float) -> None:
         super().__init__(limits, wake, now)
         self.last_received = now
-        self.closed = False
-        """Input is ignored; the shell writes the remaining output and closes the transport."""
         self.fault: ProtocolViolation | None = None
         self.goaway_sent: int | None = None
         """Last stream id of the last GOAWAY we sent."""
         self.peer_max_streams = frames.UNLIMITED_STREAMS
         self.encoder = hpack.Encoder()
-        self.unfinished_bytes = 0
-        """Buffered input: incomplete messages and the data of paused streams."""
         self._decoder = hpack.Decoder(limits.header_list_bytes, varying=None if self.is_client else b"grpc-timeout")
         self._block_cache: dict[bytes, Any] = {}
         self._varied_blocks: list[bytes] = []
@@ -122,12 +116,20 @@ class Connection(FloodControl):
     def _on_settings(self) -> None:
         """The peer's settings changed."""
 
+    def _on_settings_ack(self) -> None:
+        """The peer has applied our settings."""
+
+    def _on_input_gap(self, gap_s: float) -> None:
+        """Input follows after this long without any."""
+
     # Input.
 
     def receive(self, data: bytes, now: float) -> None:
         """Processes bytes from the peer; `now` is the loop's time in seconds."""
         if self.closed:
             return
+        if now - self.last_received > _INPUT_GAP_S:
+            self._on_input_gap(now - self.last_received)
         self.now = self.last_received = now
         self.dirty = True
         if self._rest:
@@ -177,7 +179,7 @@ class Connection(FloodControl):
                         else:
                             stream.recv_window -= length
                             self._on_data(stream, data, start, end, False)
-                            if stream.recv_window < self.limits.stream_window_bytes >> 1 and stream.reading:
+                            if stream.recv_window < self.stream_window >> 1 and stream.reading:
                                 self._replenish(stream)
                         pos = end
                         continue
@@ -213,6 +215,8 @@ class Connection(FloodControl):
             return
         if pos < size:
             self._rest = data[pos:] if pos else data
+        if self.unfinished_bytes or self._is_throttling:
+            self._regulate()  # first, so that a smaller stream window precedes more connection window
         if self._recv_window < self.limits.connection_window_bytes >> 1:
             self.out.append(frames.window_update(0, self.limits.connection_window_bytes - self._recv_window))
             self._recv_window = self.limits.connection_window_bytes
@@ -264,14 +268,6 @@ class Connection(FloodControl):
         ids[stream_id] = None
         if len(ids) > _RESET_MEMORY:
             del ids[next(iter(ids))]
-
-    def _replenish(self, stream: Stream) -> None:
-        """Sends a WINDOW_UPDATE for an unpaused stream once half of its window is used."""
-        window = self.limits.stream_window_bytes
-        if stream.recv_window < window >> 1 and not stream.remote_closed:
-            self.out.append(frames.window_update(stream.id, window - stream.recv_window))
-            stream.recv_window = window
-            self._touch()
 
     def _decode(self, block: bytes) -> Any:
         decoder = self._decoder
@@ -347,12 +343,14 @@ class Connection(FloodControl):
         if stream is None:
             self._charge(1)
             if stream_id not in self._reset_ids:
-                self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
+                # Not a premature reset: no work is lost, and more streams may have been reset than are remembered.
+                self.out.append(frames.rst_stream(stream_id, ErrorCode.STREAM_CLOSED))
+                self._remember_reset(stream_id)
             return
         if stream.remote_closed:
             self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
             return
-        if length > stream.recv_window:
+        if self._exceeds_window(stream, length):
             self._reset_for_fault(stream_id, ErrorCode.FLOW_CONTROL_ERROR)
             return
         end_stream = bool(flags & frames.END_STREAM)
@@ -438,6 +436,7 @@ class Connection(FloodControl):
         if flags & frames.ACK:
             if start != end:
                 raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS acknowledgement with a payload")
+            self._on_settings_ack()
             return
         if (end - start) % 6:
             raise ProtocolViolation(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")

@@ -24,6 +24,7 @@ _TRANSPORT: Final = frozenset(
     )
 )
 _BAD_VALUE: Final = (b"\0", b"\r", b"\n")
+_LENGTH_DIGITS: Final = 19
 NOT_GRPC: Final = 415
 """The HTTP status for a content type that is not gRPC's."""
 
@@ -56,6 +57,7 @@ class Head:
 
     __slots__ = (
         "authority",
+        "content_length",
         "gzip",
         "http",
         "malformed",
@@ -71,6 +73,7 @@ class Head:
     """`/package.Service/Method`."""
     metadata: grpc.Metadata
     authority: str
+    content_length: int | None
     timeout_s: float | None
     """grpc-timeout, from the arrival of the request."""
     gzip: bool
@@ -91,6 +94,7 @@ class Head:
         head.path = self.path
         head.metadata = self.metadata
         head.authority = self.authority
+        head.content_length = self.content_length
         head.gzip = self.gzip
         head.route = self.route
         head.malformed = self.malformed
@@ -132,7 +136,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     head = Head.__new__(Head)
     head.path = head.authority = ""
     head.metadata = grpc.NO_METADATA
-    head.timeout_s = head.route = head.refusal = head.http = None
+    head.content_length = head.timeout_s = head.route = head.refusal = head.http = None
     head.gzip = head.malformed = head.trailers = False
     if fields is None:
         head.refusal = Rejection(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
@@ -155,6 +159,13 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     if head.malformed or b":method" not in pseudo or b":scheme" not in pseudo or not path:
         head.malformed = True
         return head
+    lengths = {value for name, value in regular if name == b"content-length"}
+    if lengths:
+        length = lengths.pop()
+        if lengths or not length.isdigit() or len(length) > _LENGTH_DIGITS:
+            head.malformed = True
+            return head
+        head.content_length = int(length)
     head.path = path.decode("utf-8", "surrogateescape")
     values = dict(regular)
     head.authority = pseudo.get(b":authority", values.get(b"host", b"")).decode("utf-8", "surrogateescape")

@@ -37,6 +37,9 @@ class HeldBody:
 
     __slots__ = ("held_bytes", "parts")
 
+    missing_bytes = 0
+    """A body has no messages to complete."""
+
     def __init__(self) -> None:
         self.parts: list[bytes] = []
         self.held_bytes = 0
@@ -60,7 +63,7 @@ class Http2Exchange(Stream):
     )
 
     def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
-        super().__init__(stream_id, connection.peer_initial_window, connection.limits.stream_window_bytes)
+        super().__init__(stream_id, connection.peer_initial_window, connection.stream_window)
         self._connection = connection
         self.method = request.method.decode("latin-1")
         self.target = request.target.decode("latin-1")
@@ -198,7 +201,7 @@ class Http2Exchange(Stream):
         while self.reading and held.parts and self._on_chunk is not None:
             part = held.parts.pop(0)
             held.held_bytes -= len(part)
-            self._connection.unfinished_bytes -= len(part)
+            self._connection.on_delivered(self, len(part))
             self._on_chunk(part)
         if self.reading and self.remote_closed and not held.parts:
             on_end, self._on_chunk, self._on_end = self._on_end, None, None
@@ -215,3 +218,30 @@ class Http2Exchange(Stream):
 
     def _release(self) -> None:
         self.on_disconnect = self.on_writable = self._on_chunk = self._on_end = None
+
+
+class DiscardedRequest(Stream):
+    """The rest of an HTTP request whose response is complete. It is read so that a malformed end is still reported,
+    for at most half a window and until the next tick."""
+
+    __slots__ = ()
+
+    answered = True
+    reader = None
+    slot = 0
+
+    def __init__(self, stream_id: int, recv_window: int) -> None:
+        super().__init__(stream_id, 0, recv_window)
+        self.local_closed = True
+        self.reading = False
+        self.tail = b""
+
+    def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+        if end_stream or self.recv_window < connection.stream_window >> 1:
+            connection.stop_request(self)
+
+    def on_end_without_data(self, connection: "ServerConnection") -> None:
+        connection.stop_request(self)
+
+    def on_gone(self, connection: "ServerConnection", reason: CancelReason) -> None:
+        """No handler is waiting."""

@@ -1,10 +1,11 @@
-"""gRPC server keep-alive: pings, the limit on client pings, idle timeouts and graceful shutdown of a connection."""
+"""gRPC server keep-alive: pings, the limits on client pings and resets, idle timeouts and graceful shutdown."""
 
 from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.wire import frames
 from kvorum.wire.connection import Connection, ProtocolViolation
+from kvorum.wire.deadlines import SLOTS_PER_S
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.limits import ServerLimits
 
@@ -32,6 +33,8 @@ class KeepaliveConnection(Connection):
     __slots__ = (
         "_accepted_at",
         "_aged_id",
+        "_backlog_resets",
+        "_backlog_s",
         "_bdp_ack_due_at",
         "_bdp_ack_due_bytes",
         "_drain_began_at",
@@ -52,6 +55,8 @@ class KeepaliveConnection(Connection):
         self._accepted_at = now
         self._recent_id = self._aged_id = 0
         """The highest stream ids at the last two ticks. Streams up to the older one have been open for a second."""
+        self._backlog_resets = self._backlog_s = 0.0
+        """The resets that a gap in the input still excuses, and the length of that gap."""
         self._idle_since: float | None = now
         self._pinged_at: float | None = None
         self._last_ping_at = float("-inf")
@@ -134,6 +139,27 @@ class KeepaliveConnection(Connection):
         return self._drain_began_at is not None and self.last_received <= self._drain_began_at
 
     # Hooks of the base class.
+
+    def _on_input_gap(self, gap_s: float) -> None:
+        resets = min(gap_s * self.limits.backlog_resets_per_s, self.server_limits.streams_hard_limit)
+        if resets >= self._backlog_resets:
+            self._backlog_resets, self._backlog_s = resets, gap_s
+
+    def _is_premature(self, stream: Any) -> bool:
+        """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
+        a second, or half of the call's timeout is an ordinary cancellation. That time may have passed unread."""
+        if stream.answered or stream.id <= self._aged_id:
+            return False
+        min_age_s = 1.0
+        if stream.slot:
+            half_s = stream.head.timeout_s / 2
+            if stream.slot / SLOTS_PER_S - stream.route.grace_s - self.now <= half_s:
+                return False
+            min_age_s = min(min_age_s, half_s)
+        if self._backlog_resets >= 1 and self._backlog_s >= min_age_s:
+            self._backlog_resets -= 1
+            return False
+        return True
 
     def _on_ping(self, payload: bytes) -> None:
         self._send_bdp_ack()

@@ -39,17 +39,27 @@ class ConnectionLimits(Limits):
     frames. If exceeded: ENHANCE_YOUR_CALM."""
 
     stream_window_bytes: int = 256 * KIB
-    """The advertised INITIAL_WINDOW_SIZE, which also bounds the data buffered for a paused stream. etcd starts at
-    65,535 and grows it from a bandwidth estimate; with 256 KiB, nearly every message arrives without a WINDOW_UPDATE
-    round trip. If exceeded: FLOW_CONTROL_ERROR for the stream."""
+    """The first INITIAL_WINDOW_SIZE. The window also bounds the data buffered for a paused stream, and is extended
+    for a larger message when its size is announced. If exceeded: FLOW_CONTROL_ERROR for the stream."""
+
+    max_stream_window_bytes: int = 0
+    """The size up to which the window grows: at a client with the round-trip time, and at a server when a stream has
+    used half of it. With 0, it keeps its first size."""
+
+    throttle_bytes: int = 16 * MIB
+    """Above this much buffered input, all windows shrink to `throttled_window_bytes`. A server then accepts large
+    messages oldest first, this many bytes at a time."""
+
+    throttled_window_bytes: int = 256 * KIB
 
     connection_window_bytes: int = 16 * MIB
     """The connection's flow-control window. It is large so that streams never block each other; `unfinished_bytes`
     bounds the memory. If exceeded: FLOW_CONTROL_ERROR."""
 
     unfinished_bytes: int = 64 * MIB
-    """The maximum inbound data buffered per connection, for incomplete messages and paused streams. The stream that
-    exceeds it fails with RESOURCE_EXHAUSTED."""
+    """The maximum inbound data buffered per connection, for incomplete messages and paused streams. Throttling keeps
+    a peer below it unless it opens tens of thousands of streams. The stream that exceeds it fails with
+    RESOURCE_EXHAUSTED."""
 
     message_bytes: int = 2 * MIB
     """The maximum received message size, also after decompression. If exceeded: grpc-go's RESOURCE_EXHAUSTED error."""
@@ -79,8 +89,8 @@ class ConnectionLimits(Limits):
     event for a thousand watchers of one stream into two writes."""
 
     control_backlog_bytes: int = 64 * KIB
-    """The maximum size of control frames (acknowledgements, resets) queued for a full socket (CVE-2019-9512, -9515). If
-    exceeded: the connection is aborted, since a GOAWAY would not arrive either."""
+    """The maximum size of control frames (acknowledgements, resets) queued for a full socket (CVE-2019-9512, -9515),
+    beside the headers of responses. If exceeded: the connection is aborted, since a GOAWAY would not arrive either."""
 
     control_frames_burst: int = 10_000
     """The burst limit for frames that do no useful work: SETTINGS, PING, PRIORITY, WINDOW_UPDATE, empty DATA,
@@ -98,6 +108,10 @@ class ConnectionLimits(Limits):
 
     resets_per_s: int = 200
 
+    backlog_resets_per_s: int = 10_000
+    """After a pause of the server or the network, calls arrive together with their resets. Each second without input
+    allows this many resets of calls that could have timed out in it, up to `streams_hard_limit`."""
+
     head_cache_entries: int = 256
     """The number of decoded header blocks cached per connection, each at most `head_cache_item_bytes`. Only a few may
     have a grpc-timeout. If exceeded: the cache is cleared."""
@@ -109,7 +123,13 @@ class ServerLimits(ConnectionLimits):
     """The limits of a server."""
 
     stream_window_bytes: int = 65_535
-    """The HTTP/2 default, as in etcd (G14). Larger messages need a WINDOW_UPDATE every 32 KiB."""
+    """The HTTP/2 default, as in etcd (G14). With TLS, the window has its maximum size from the start."""
+
+    throttled_window_bytes: int = 1 * KIB
+    """Enough for a message's size to be announced, and little enough for 16,000 waiting streams."""
+
+    shares_write_admission: bool = False
+    """Whether the limit on large writes in execution applies to all connections together, or to each."""
 
     max_concurrent_streams: int = UNLIMITED_STREAMS
     """--max-concurrent-streams. Advertised unless it is 2^32 - 1, as etcd does. If exceeded: REFUSED_STREAM."""
@@ -158,6 +178,9 @@ class ClientLimits(ConnectionLimits):
 
     message_bytes: int = 2**31 - 1
     """The largest response. As in etcd's client, the default accepts any size."""
+
+    max_stream_window_bytes: int = 16 * MIB
+    """The size up to which `stream_window_bytes` grows with the round-trip time, as in etcd's client."""
 
     unfinished_bytes: int = 2**32
     """The most received data that is buffered. It is generous, since the client requested it."""

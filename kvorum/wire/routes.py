@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Protocol
 from kvorum.errors import Code
 from kvorum.keyspaces import route_of
 from kvorum.methods import AT_MOST_ONCE
+from kvorum.timers import CallSoon
+from kvorum.wire.admission import WriteAdmission
 from kvorum.wire.deadlines import WRITE_GRACE_S, Deadlines
 from kvorum.wire.head import Head, Rejection
 from kvorum.wire.limits import ServerLimits
@@ -140,7 +142,19 @@ class RequestContext:
 class ServerShared:
     """The state that all connections of a server share."""
 
-    __slots__ = ("arrival", "clock", "deadlines", "http", "limits", "routes", "sent_bytes", "services", "turn")
+    __slots__ = (
+        "admission",
+        "arrival",
+        "call_soon",
+        "clock",
+        "deadlines",
+        "http",
+        "limits",
+        "routes",
+        "sent_bytes",
+        "services",
+        "turn",
+    )
 
     def __init__(
         self,
@@ -149,8 +163,11 @@ class ServerShared:
         limits: ServerLimits,
         http: "Http2Handler | None" = None,
         arrival: RequestContext | None = None,
+        call_soon: CallSoon = lambda callback: callback(),
     ) -> None:
         self.limits = limits
+        self.call_soon = call_soon
+        self.admission = WriteAdmission(call_soon) if limits.shares_write_admission else None
         self.arrival = arrival if arrival is not None else RequestContext()
         self.http = http
         """The handler for non-gRPC requests; None rejects them."""

@@ -11,7 +11,7 @@ import asyncio
 import os
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import cast
 
@@ -26,6 +26,8 @@ from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import prepare
 from kvorum.wire.tls import guard
 
+CLOSED_FOR_VIOLATION = "closed a connection that violated HTTP/2 or a transport limit"
+
 _TICK_S = 1.0
 _TIMER_RESOLUTION_S = 0.001  # uvloop's timers may fire this much early
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
@@ -33,6 +35,7 @@ _GOAWAY_ACK_S = 0.5  # longer than a round trip; only clients that do not read t
 _GOAWAY_POLL_S = 0.005
 _WRITE_HIGH = 256 * 1024
 _WRITE_LOW = 64 * 1024
+_RESPONSE_HEADER_BYTES = 128  # headers and errors bypass flow control, so they accumulate while a client is paused
 
 
 class Server:
@@ -47,13 +50,16 @@ class Server:
         http1: Http1Handler | None = None,
         http2: Http2Handler | None = None,
         arrival: RequestContext | None = None,
+        on_violation: Callable[[str, str], None] = lambda _peer, _text: None,
     ) -> None:
         """Paths are `/package.Service/Method`. Without `http1` a connection that is not HTTP/2 is closed; without
-        `http2` a request on HTTP/2 that is not gRPC is refused."""
+        `http2` a request on HTTP/2 that is not gRPC is refused. `on_violation` gets the peer and the reason when a
+        connection is closed for a protocol error or an exceeded limit."""
+        self.on_violation = on_violation
         self.http1 = http1
         self.limits = limits if limits is not None else ServerLimits()
-        self._shared = ServerShared(dict(unary), dict(streams), self.limits, http2, arrival)
         self._loop = asyncio.get_running_loop()
+        self._shared = ServerShared(dict(unary), dict(streams), self.limits, http2, arrival, self._loop.call_soon)
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
@@ -294,6 +300,8 @@ class GrpcProtocol(asyncio.Protocol):
         self.connection = ServerConnection(
             server.shared, partial(server.wake, self), accepted_at, peer_name(transport), common_name(transport)
         )
+        if transport.get_extra_info("ssl_object") is not None:
+            self.connection.grow_windows()  # G14
 
     def data_received(self, data: bytes) -> None:
         server = self._server
@@ -384,7 +392,10 @@ class GrpcProtocol(asyncio.Protocol):
     def _check_backlog(self) -> None:
         """Enforces the backlog limits after a write to a full socket."""
         limits = self._server.limits
-        if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + limits.control_backlog_bytes:
+        calls = min(self.connection.last_peer_id // 2, limits.streams_hard_limit)
+        control_bytes = limits.control_backlog_bytes + calls * _RESPONSE_HEADER_BYTES
+        if self._transport.get_write_buffer_size() > _WRITE_HIGH + limits.turn_bytes + control_bytes:
+            self._server.on_violation(self.connection.peer, "too many unread control frames")
             self._transport.abort()
         elif not self._paused_reading and self.connection.backlog_bytes > limits.queued_bytes // 2:
             self._paused_reading = True
@@ -394,6 +405,9 @@ class GrpcProtocol(asyncio.Protocol):
         """Half-closes the connection, and lingers so that the peer can read the reason."""
         if self._close_by is None:
             self._close_by = self._time() + _LINGER_S
+            violation = self.connection.fault
+            if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
+                self._server.on_violation(self.connection.peer, violation.text)
             self.connection.descriptor = -1
             self.connection.lost("connection closed")
             if self._transport.can_write_eof() and not self.connection.silent:  # else there is nothing to lose

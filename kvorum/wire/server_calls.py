@@ -1,12 +1,14 @@
 """The state of a gRPC server's unary and streaming calls."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.errors import Code
 from kvorum.wire import frames, grpc
 from kvorum.wire.flow import Stream
 from kvorum.wire.head import Head
+from kvorum.wire.receive_windows import SMALL_MESSAGE_BYTES
 from kvorum.wire.routes import CancelReason, Route, StreamHandler, UnaryRoute
 
 if TYPE_CHECKING:
@@ -38,6 +40,7 @@ class UnaryCall(Stream):
         self.route = route
         self.slot = 0
         self.reader: grpc.MessageReader | None = None
+        """A large write keeps it after delivery, which marks the call for release from the write admission."""
         self.message: bytes | None = None
 
     @property
@@ -68,7 +71,8 @@ class UnaryCall(Stream):
             if self.message is None:
                 before = reader.held_bytes
                 self.message = reader.next()
-                connection.unfinished_bytes -= before - reader.held_bytes
+                if self.message is not None:  # it counts until its delivery
+                    connection.unfinished_bytes += len(self.message) - before + reader.held_bytes
             if self.message is not None and reader.held_bytes:
                 raise grpc.MessageError(Code.INTERNAL, "grpc: more than one message in a unary request")
             if end_stream and self.message is None:
@@ -78,9 +82,18 @@ class UnaryCall(Stream):
             connection.fail(self.id, fault.code, fault.text)
             return
         if end_stream and self.message is not None:
-            message, self.message, self.reader = self.message, None, None
-            self.route.received += 1
-            self.route.handler(connection, self.id, self.head, message)
+            if self.route.is_write and len(self.message) > SMALL_MESSAGE_BYTES:
+                connection.admission.submit(self, len(self.message), partial(self._deliver, connection))
+            else:
+                self.reader = None
+                self._deliver(connection)
+
+    def _deliver(self, connection: "ServerConnection") -> None:
+        message, self.message = self.message, None
+        assert message is not None
+        connection.on_delivered(self, len(message))
+        self.route.received += 1
+        self.route.handler(connection, self.id, self.head, message)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
         """END_STREAM came with headers or trailers."""
@@ -112,7 +125,7 @@ class ServerStream(Stream):
     )
 
     def __init__(self, connection: "ServerConnection", stream_id: int, head: Head, route: Route) -> None:
-        super().__init__(stream_id, connection.peer_initial_window, connection.limits.stream_window_bytes)
+        super().__init__(stream_id, connection.peer_initial_window, connection.stream_window)
         self.connection = connection
         self.head = head
         self.route = route
@@ -272,7 +285,7 @@ class ServerStream(Stream):
                     self._half_close_due = False
                     self.handler.on_half_close()
                 return
-            connection.unfinished_bytes -= before - reader.held_bytes
+            connection.on_delivered(self, before - reader.held_bytes)
             self.route.received += 1
             self.handler.on_message(message)
 

@@ -6,13 +6,14 @@ from typing import Any, Final
 
 from kvorum.errors import TIMEOUT, Code
 from kvorum.wire import frames, grpc, hpack
+from kvorum.wire.admission import WriteAdmission
 from kvorum.wire.connection import ProtocolViolation
 from kvorum.wire.deadlines import NEAR_DEADLINE_S, SLOTS_PER_S
 from kvorum.wire.flow import Stream
 from kvorum.wire.frames import ErrorCode
 from kvorum.wire.grpc import DEADLINE_TEXT
 from kvorum.wire.head import Head, parse_request
-from kvorum.wire.http2 import Http2Exchange
+from kvorum.wire.http2 import DiscardedRequest, Http2Exchange
 from kvorum.wire.keepalive import KeepaliveConnection
 from kvorum.wire.routes import (
     CancelReason,
@@ -53,10 +54,13 @@ class ServerConnection(KeepaliveConnection):
     """One client's connection."""
 
     __slots__ = (
+        "_admission",
         "_congested_bytes",
+        "_discarded",
         "_first_block",
         "_largest_reply",
         "_largest_whole",
+        "_lengths",
         "_quick_limit",
         "_trailers",
         "context",
@@ -102,6 +106,10 @@ class ServerConnection(KeepaliveConnection):
         """The unary call that had the most bytes queued when one was last written to."""
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
+        self._admission = shared.admission
+        self._lengths: dict[int, int] = {}
+        """The bytes still to come of each request with a content-length."""
+        self._discarded: dict[int, DiscardedRequest] = {}
         super().__init__(shared.limits, wake, now)
 
     # For handlers.
@@ -127,6 +135,7 @@ class ServerConnection(KeepaliveConnection):
             and size <= call.send_window
             and size <= self._quick_limit
             and call.remote_closed
+            and call.reader is None
             and not call.head.gzip
         ):
             del self.streams[stream_id]
@@ -146,7 +155,7 @@ class ServerConnection(KeepaliveConnection):
         if size > _COPIED_BYTES and self.begin_reply(stream_id, len(message)):
             self.reply_piece(stream_id, memoryview(message), True)
             return True
-        self._drop_deadline(call)
+        self._on_finished(call)
         call.route.ok += 1
         self.send_reply_headers(call)
         self._send(call, grpc.frame_gzip(message) if call.head.gzip else grpc.frame(message))
@@ -162,7 +171,7 @@ class ServerConnection(KeepaliveConnection):
             return True
         if call.head.gzip:
             return False
-        self._drop_deadline(call)
+        self._on_finished(call)
         call.route.ok += 1
         call.tail = b""
         self.send_reply_headers(call)
@@ -212,6 +221,13 @@ class ServerConnection(KeepaliveConnection):
     # For streams, calls and exchanges.
 
     @property
+    def admission(self) -> WriteAdmission:
+        """The queue of large writes: the server's, or else this connection's."""
+        if self._admission is None:
+            self._admission = WriteAdmission(self.shared.call_soon)
+        return self._admission
+
+    @property
     def streams_may_queue(self) -> bool:
         """Whether streams may write although the socket is full. Large replies keep it full for as long as they last,
         so watches get a share of each write."""
@@ -240,11 +256,19 @@ class ServerConnection(KeepaliveConnection):
     def reset_http(self, exchange: Http2Exchange, code: ErrorCode) -> None:
         self._reset(exchange, code)
 
+    def stop_request(self, stream: Stream) -> None:
+        """Closes a stream whose response is complete. A reset stops a client that is still sending (section 8.1)."""
+        if stream.remote_closed:
+            self._forget(stream)
+        else:
+            self._reset(stream, ErrorCode.NO_ERROR)
+
     def throttle(self, stream: Stream) -> None:
         self._throttle(stream)
 
     def replenish(self, stream: Stream) -> None:
         self._replenish(stream)
+        self._regulate()
 
     def end_stream(self, stream: Any, code: int, text: str, headers_sent: bool) -> None:
         """Sends trailers, or a Trailers-Only response."""
@@ -253,7 +277,7 @@ class ServerConnection(KeepaliveConnection):
             route.count_failed(code)
         else:
             route.ok += 1
-        self._drop_deadline(stream)
+        self._on_finished(stream)
         block = self._trailer_block(code, text, headers_sent)
         if not headers_sent:
             block = self._take_first_block() + block
@@ -301,6 +325,11 @@ class ServerConnection(KeepaliveConnection):
 
     # Hooks of the base class.
 
+    def tick(self, now: float) -> None:
+        for stream in list(self._discarded.values()):
+            self.stop_request(stream)
+        super().tick(now)
+
     def lost(self, text: str) -> None:
         super().lost(text)
         self._largest_reply = None  # its `gone` may refer to this connection, and servers do not collect cycles
@@ -329,6 +358,8 @@ class ServerConnection(KeepaliveConnection):
             self._on_late_headers(stream_id, head, end_stream)
             return end
         self.last_peer_id = stream_id
+        if head.content_length is not None and not self._expect_length(stream_id, head.content_length, end_stream):
+            return end
         route = head.route
         if route is None or len(self.streams) >= self.max_streams or self.goaway_sent is not None:
             self._on_refused(stream_id, head, end_stream)
@@ -338,14 +369,14 @@ class ServerConnection(KeepaliveConnection):
             return end
         if isinstance(route, UnaryRoute):
             route.started += 1
-            call = UnaryCall(stream_id, self.peer_initial_window, self.limits.stream_window_bytes, head, route)
+            call = UnaryCall(stream_id, self.peer_initial_window, self.stream_window, head, route)
             self.streams[stream_id] = call
             if head.timeout_s is not None:
                 call.slot = self.shared.deadlines.add(call, self, self.now, head.timeout_s + route.grace_s)
             if end_stream:
                 call.remote_closed = True
                 call.on_end_without_data(self)
-            elif len(data) - end >= _MESSAGE_AT:
+            elif len(data) - end >= _MESSAGE_AT and head.content_length is None:
                 # Fast path: the whole message nearly always follows in one frame, which its first bytes show.
                 length, flags, data_id, compressed, size = _unpack_message(data, end)
                 start = end + _MESSAGE_AT
@@ -412,9 +443,40 @@ class ServerConnection(KeepaliveConnection):
             ]
         )
         self.out.append(frames.headers(stream_id, block, end_stream=True, max_frame_size=self.peer_max_frame))
-        if not end_stream:
+        if end_stream:
+            return
+        if head.http is not None:
+            self._discard_request(stream_id, self.stream_window)
+        else:
             self.out.append(frames.rst_stream(stream_id, ErrorCode.NO_ERROR))
             self._remember_reset(stream_id)
+
+    def _discard_request(self, stream_id: int, recv_window: int) -> None:
+        self.streams[stream_id] = self._discarded[stream_id] = DiscardedRequest(stream_id, recv_window)
+
+    def _expect_length(self, stream_id: int, length: int, end_stream: bool) -> bool:
+        """Records a new request's content-length. Returns False if the request was reset as malformed."""
+        if not end_stream:
+            self._lengths[stream_id] = length
+        elif length:
+            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+        return not (end_stream and length)
+
+    def _matches_length(self, stream_id: int, size_bytes: int, end_stream: bool) -> bool:
+        """Counts request data against its content-length, and resets the stream on a mismatch (section 8.1.1)."""
+        left = self._lengths.pop(stream_id, None)
+        if left is None:
+            return True
+        if size_bytes > left or (end_stream and size_bytes < left):
+            self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
+            return False
+        if not end_stream:
+            self._lengths[stream_id] = left - size_bytes
+        return True
+
+    def _remember_reset(self, stream_id: int) -> None:
+        super()._remember_reset(stream_id)
+        self._lengths.pop(stream_id, None)
 
     def _refuse(self, stream_id: int) -> None:
         """Rejects a stream at capacity; the peer retries it. No work is wasted, so it does not count against the reset
@@ -435,23 +497,16 @@ class ServerConnection(KeepaliveConnection):
             self._reset_for_fault(stream_id, ErrorCode.STREAM_CLOSED)
         elif not head.trailers or not end_stream:
             self._reset_for_fault(stream_id, ErrorCode.PROTOCOL_ERROR)
-        else:
+        elif self._matches_length(stream_id, 0, True):
             stream.remote_closed = True
             stream.on_end_without_data(self)
 
     def _on_data(self, stream: Any, data: bytes, start: int, end: int, end_stream: bool) -> None:
-        stream.on_data(self, data, start, end, end_stream)
-
-    def _is_premature(self, stream: Any) -> bool:
-        """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
-        a second, or half of the call's timeout is an ordinary cancellation."""
-        if stream.answered or stream.id <= self._aged_id:
-            return False
-        if not stream.slot:
-            return True
-        return bool(stream.slot / SLOTS_PER_S - stream.route.grace_s - self.now > stream.head.timeout_s / 2)
+        if not self._lengths or self._matches_length(stream.id, end - start, end_stream):
+            stream.on_data(self, data, start, end, end_stream)
 
     def _on_reset(self, stream: Any, code: int) -> None:
+        self._lengths.pop(stream.id, None)
         stream.on_gone(self, CancelReason.RESET)
 
     def _on_lost(self, stream: Any, text: str) -> None:
@@ -465,19 +520,29 @@ class ServerConnection(KeepaliveConnection):
             stream.on_writable()
 
     def _local_end(self, stream: Any) -> None:
-        # If the client is still sending, a reset stops it (RFC 9113, section 8.1).
-        finished = stream.remote_closed
-        self._forget(stream)
-        if not finished:
-            self._remember_reset(stream.id)
-            self.out.append(frames.rst_stream(stream.id, ErrorCode.NO_ERROR))
+        if (
+            isinstance(stream, Http2Exchange)
+            and not stream.remote_closed
+            and stream.recv_window >= self.stream_window >> 1
+        ):
+            self._forget(stream)
+            self._discard_request(stream.id, stream.recv_window)
+        else:
+            self.stop_request(stream)
 
     def _forget(self, stream: Any) -> None:
         super()._forget(stream)
-        self._drop_deadline(stream)
-        if stream.reader is not None and stream.reader.held_bytes:
-            self.unfinished_bytes -= stream.reader.held_bytes
-            stream.reader = grpc.MessageReader(0, gzip=False)
+        self._on_finished(stream)
+        if self._discarded:
+            self._discarded.pop(stream.id, None)
+        if stream.reader is not None:
+            held_bytes = stream.reader.held_bytes
+            if isinstance(stream, UnaryCall) and stream.message is not None:
+                held_bytes += len(stream.message)
+                stream.message = None
+            if held_bytes:
+                stream.reader = grpc.MessageReader(0, gzip=False)
+            self.on_delivered(stream, held_bytes)
 
     def _take_first_block(self) -> bytes:
         """The HPACK table size update that precedes the connection's first header block."""
@@ -485,7 +550,10 @@ class ServerConnection(KeepaliveConnection):
         self._quick_limit = self.peer_max_frame
         return prefix
 
-    def _drop_deadline(self, call: Any) -> None:
+    def _on_finished(self, call: Any) -> None:
+        """The call's outcome is decided. It may stay open until its response is sent."""
+        if self._admission is not None and call.reader is not None:
+            self._admission.release(call)
         if call.slot:
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0

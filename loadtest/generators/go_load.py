@@ -63,12 +63,14 @@ class GoLoad(NamedTuple):
     value_size: int
     settle_s: float = SETTLE_S
     """CPU is counted for this long after the last response, to include deferred work."""
+    relays: Sequence[str] = ()
+    """The addresses to dial instead of the servers'."""
 
     @contextlib.contextmanager
     def prepared(self, shape: str, **flags: object) -> Iterator[Callable[[], Timing]]:
         """Connects and logs in. Yields a function that runs the load up to its next report. Raises LoadFailed."""
         flags |= {
-            "endpoints": ",".join(f"https://{server.address}" for server in self.servers),
+            "endpoints": ",".join(f"https://{one}" for one in self.relays or [one.address for one in self.servers]),
             "cacert": self.tls.ca,
             "cert": self.tls.certificate,
             "key": self.tls.key,

@@ -118,6 +118,11 @@ FIGURES: Final = (
     Figure("production-fan-out", "proxy CPU", "us/event", False, Against.RATIO, 0.6, None),
     Figure("production-fan-out", "p50", "ms", False, Against.RATIO, *NONE),
     Figure("production-fan-out", "p99", "ms", False, Against.RATIO, *NONE),
+    *(
+        Figure(f"link-{round_trip_ms}ms", name, "ms", False, Against.RATIO, None if round_trip_ms == 1 else 1.5, None)
+        for round_trip_ms in (1, 20, 80)
+        for name in ("put 1 MB", "list 20 MB", "list 20 MB, far proxy", "snapshot save")
+    ),
     *_rates("put", (1.3, 2.0), (0.8, 0.4)),
     *_rates("get", (1.3, 2.0), (0.8, 0.4)),
     *_rates("serializable-get", (1.3, 2.0), (0.8, 0.4)),

@@ -61,7 +61,7 @@ from kvorum.runtime.side_thread import SideThread
 from kvorum.telemetry.log import Logger
 from kvorum.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
 from kvorum.wire.routes import RequestContext, Route
-from kvorum.wire.server import Server
+from kvorum.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
 BACKLOG: Final = 4096
@@ -218,6 +218,7 @@ class FrontProcess:
         unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
         streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
         self._servers: dict[tuple[ListenerKind, bool], Server] = {}
+        violations = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
         for listener in child.listeners:
             serves = listener.serves
             http: MetricsHttp | ClientHttp | None = None
@@ -242,6 +243,7 @@ class FrontProcess:
                 http1=http,
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
                 arrival=arrival,
+                on_violation=violations.tell,
             )
         self._listeners: list[asyncio.Server | TlsListener] = []
         self._refusals = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
@@ -536,6 +538,8 @@ def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
     config = child.config
     return ServerLimits(
         message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
+        max_stream_window_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
+        shares_write_admission=True,
         http1_body_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time_s=config.grpc_keepalive_min_time_s if counts_pings else None,

@@ -33,7 +33,7 @@ from kvorum.pb.rpc_pb2 import Member
 from kvorum.telemetry.log import Level, Logger
 from kvorum.wire.client import Channel
 from kvorum.wire.routes import StreamOpen
-from kvorum.wire.server import AcceptedProtocol, Server, peer_name
+from kvorum.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_name
 from kvorum.wire.tls.guard import Certificate
 from kvorum.wire.tls.listener import RejectionLog, TlsListener
 
@@ -84,6 +84,7 @@ class PeerTransport:
         self._tls = tls
         self._outgoing_tls = connecting(tls, logger) if tls is not None else None
         self.refusals = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
+        self._violations = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
         self._logger = logger
         self._send_snapshot = send_snapshot
         self._v2_stats = v2_stats
@@ -340,6 +341,7 @@ class PeerTransport:
             limits=PEER_SERVER_LIMITS,
             http1=self._pages,
             http2=self._pages if tls is not None else None,
+            on_violation=self._violations.tell,
         )
         sock = socket.socket(fileno=listener.fd)
         sock.setblocking(False)

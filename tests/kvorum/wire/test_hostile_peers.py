@@ -138,6 +138,35 @@ def test_calls_that_time_out_together_are_no_attack() -> None:
     assert not peer.core.streams
 
 
+@pytest.mark.parametrize("timeout", [b"", b"20m", b"2S"])
+def test_calls_and_resets_that_accumulated_during_a_pause_keep_the_connection(timeout: bytes) -> None:
+    peer = started()
+    more = [(b"grpc-timeout", timeout)] if timeout else []
+    peer.now += 3
+    for first in range(1, 12_001, 1_000):
+        ids = range(first, first + 1_000, 2)
+        peer.feed(*[peer.headers(one, request_fields("/t.S/Keep", more)) + frames.rst_stream(one, 8) for one in ids])
+    assert peer.core.alive
+
+
+def test_rapid_reset_after_a_pause_is_still_stopped() -> None:
+    peer = started(ServerLimits(resets_burst=100, backlog_resets_per_s=100))
+    peer.now += 3
+
+    def open_and_reset(number: int) -> bytes:
+        return peer.headers(2 * number + 1, request_fields("/t.S/Keep")) + frames.rst_stream(2 * number + 1, 8)
+
+    assert until_goaway(peer, open_and_reset, 500) == 400
+
+
+def test_late_data_for_more_streams_than_are_remembered_keeps_the_connection() -> None:
+    peer = started(ServerLimits(resets_burst=100, max_concurrent_streams=0))
+    ids = range(1, 4_001, 2)
+    peer.feed(*[peer.headers(stream_id, request_fields("/t.S/Keep")) for stream_id in ids])
+    peer.feed(*[body(stream_id, message(b"")) for stream_id in ids])
+    assert peer.core.alive
+
+
 def test_a_deadline_does_not_excuse_a_rapid_reset() -> None:
     for timeout in (b"10S", b"1n", b"5m"):
         peer = started(ServerLimits(resets_burst=100))

@@ -195,7 +195,9 @@ def test_a_reply_before_the_end_of_the_body(world: World) -> None:
     world.exchange.respond(400, [], b"no")
     head, *rest = world.peer.taken()
     assert world.peer.fields(head)[b":status"] == b"400"
-    assert reset(rest[-1:], 1) is ErrorCode.NO_ERROR
+    assert rest[-1].flags & frames.END_STREAM
+    world.peer.core.tick(world.peer.now)
+    assert reset(world.peer.taken(), 1) is ErrorCode.NO_ERROR
     assert world.peer.feed(data(1, b"late", end=True)) == []
     assert world.site.told == []
 

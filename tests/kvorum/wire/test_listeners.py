@@ -26,7 +26,7 @@ from kvorum.wire.server_connection import ServerConnection
 from kvorum.wire.sockets import TCP_NOTSENT_LOWAT
 from kvorum.wire.tls import client_context, server_context
 from ops.certificates import Validity, Wanted, provide
-from tests.kvorum.wire.peer import ServerPeer
+from tests.kvorum.wire.peer import ServerPeer, request_fields
 from tests.kvorum.wire.serving import DEADLINE_S, LOOPS, Echo, Serving, echo
 from tests.kvorum.wire.test_client import run
 from tests.kvorum.wire.test_http1 import Site, read_all, read_to_the_end
@@ -186,6 +186,20 @@ def test_the_number_of_connections_may_be_bounded() -> None:
             first.sendall(frames.PREFACE + frames.settings({}))
             assert first.recv(9)
         assert serving.server.connections_refused == 1
+
+
+def test_flood_of_resets_is_reported_with_its_peer() -> None:
+    reports = []
+    limits = ServerLimits(resets_burst=10, backlog_resets_per_s=0)
+    with (
+        Serving(unary=UNARY, limits=limits, on_violation=lambda *report: reports.append(report)) as serving,
+        socket.create_connection(("127.0.0.1", serving.port), DEADLINE_S) as connection,
+    ):
+        peer, fields = ServerPeer(), request_fields(next(iter(UNARY)))
+        flood = [peer.headers(one, fields) + frames.rst_stream(one, 8) for one in range(1, 41, 2)]
+        connection.sendall(b"".join([frames.PREFACE, frames.settings({}), *flood]))
+        serving.wait(lambda: bool(reports))
+        assert reports == [(f"127.0.0.1:{connection.getsockname()[1]}", "too many resets")]
 
 
 def test_a_peer_that_reads_nothing_and_asks_for_acknowledgements() -> None:

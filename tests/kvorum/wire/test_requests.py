@@ -15,6 +15,9 @@ def ask(fields: Fields, *, end: bool = False) -> dict[bytes, bytes]:
     """The trailers-only answer."""
     peer = ServerPeer(unary={"/t.S/Echo": echo}).started()
     answer = peer.feed(peer.headers(1, fields, end=end))
+    if not end and len(answer) == 1 and (b"content-type", b"application/grpc") not in fields:
+        peer.core.tick(peer.now)  # until then, the rest of a plain HTTP request is read
+        answer += peer.taken()
     expected = [frames.HEADERS] if end else [frames.HEADERS, frames.RST_STREAM]
     assert [frame.kind for frame in answer] == expected
     assert answer[0].flags & frames.END_STREAM
