@@ -402,6 +402,8 @@ class PendingCalls:
                 elif call is not None:
                     call[0].part(call[1], body)  # only PartSinks get streamed responses
                 continue
+            elif code == errors.NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
+                self._fail([sequence], errors.NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log
             else:
                 call = waiting.pop(sequence, None)
                 if call is not None and code == DEFERRED:
@@ -511,7 +513,7 @@ class PendingCalls:
         while ended and at < len(data):
             sequence, length, code = REPLY.unpack_from(data, at)
             at += REPLY.size
-            if sequence in ended and not code & MORE and code != DEFERRED:
+            if sequence in ended and not code & MORE and code not in (DEFERRED, errors.NEVER_PROPOSED.code):
                 ended.discard(sequence)
                 self._tell(sequence, slow[sequence], b"" if code else data[at : at + length], now)
             at += length
