@@ -36,6 +36,7 @@ REPLICA: Final = Command(
             *SOURCE,
             text("stop-source", "Shell command that stops every etcd member for good; the default is to prompt."),
             FREEZE,
+            switch("leave-behind", "Cut over although v2 keys, or keyspaces without a replica, stay at the source."),
             switch("dry-run", "Run the checks and change nothing."),
             json=True,
         ),

@@ -28,6 +28,7 @@ from kvorum.replication.interfaces import (
     alongside,
 )
 from kvorum.replication.keyspace import Keyspace, frozen_by
+from kvorum.replication.leftovers import Leftovers
 from kvorum.replication.pipeline import Pipeline
 from kvorum.replication.recovery import abort_attempt, frozen_notice, in_phase, is_source_of, source_of
 from kvorum.replication.session import Session
@@ -58,6 +59,8 @@ class Options(NamedTuple):
     stop_problem: str = ""
     """Why `stop_source` would fail, if that is known in advance."""
     abort_command: str = "kvorumctl replica abort"
+    leftovers: Leftovers | None = None
+    """None for a move, which leaves nothing."""
 
 
 class Cutover:
@@ -88,7 +91,7 @@ class Cutover:
             raise ReplicationError(f"a cutover is in progress. {UNFINISHED}")
         source = await open_source(self._connection)
         pair = await check_pair(source, self._target, self._host, thorough=True)
-        await self._check_source(source, pair.source)
+        await self._check_source(source, pair)
         return pair
 
     async def run(self) -> Description:
@@ -119,9 +122,14 @@ class Cutover:
         self._may_be_frozen = False
         return replica
 
-    async def _check_source(self, source: Source, origin: Description) -> list[str]:
+    async def _check_source(self, source: Source, pair: Pair) -> list[str]:
         """Returns the endpoints that must be stopped."""
-        _require_unfrozen(source, origin)
+        _require_unfrozen(source, pair.source)
+        if self._options.leftovers is not None:
+            await self._options.leftovers.check(source, pair.source, pair.replica)
+        theirs, ours = pair.source.header, pair.replica.header
+        if theirs.cluster_id == ours.cluster_id and theirs.raft_term > ours.raft_term:
+            self._host.log("The replica has the source's cluster ID and a lower term: restart clients such as Patroni")
         if isinstance(source, Etcd):
             if self._options.stop_problem:
                 raise ReplicationError(self._options.stop_problem)
@@ -150,7 +158,7 @@ class Cutover:
         pair = await check_pair(source, self._target, self._host)
         if pair.replica.entry.attempt.id != entry.attempt.id:
             raise already_running(pair.replica.entry)
-        endpoints = await self._check_source(source, pair.source)
+        endpoints = await self._check_source(source, pair)
         if endpoints and self._options.stop_source is None:
             raise ReplicationError("etcd must be stopped during the cutover: pass --stop-source, or use a terminal")
         pipeline = Pipeline(source, (await self._target.describe()).header.revision)
@@ -239,6 +247,8 @@ class Cutover:
         final = await source.freeze(attempt)
         if not source.is_frozen(final, attempt):
             raise ReplicationError("another cutover, an abort or an alarm interfered at the source")
+        if self._options.leftovers is not None:
+            await self._options.leftovers.recheck(source, final)
         revision, leases = final.header.revision, final.leases
         await session.reach(revision)
         for start in range(0, len(leases), LEASES_PER_WRITE):

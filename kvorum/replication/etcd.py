@@ -172,6 +172,11 @@ class Etcd:
         async with aclosing(watch_all(self._connection, methods.WATCH, start)) as responses:
             return await anext(responses)
 
+    async def may_have_v2(self) -> bool:
+        """etcd 3.6 removed the v2 API."""
+        status = await retried(lambda: self._connection.call(api.STATUS, rpc.StatusRequest()))
+        return status.version.startswith(("3.4.", "3.5."))
+
     async def _members(self) -> rpc.MemberListResponse:
         return await retried(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()))
 

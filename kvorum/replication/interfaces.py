@@ -78,6 +78,9 @@ class Connection(Protocol):
     async def metric(self, name: str, endpoint: str | None = None) -> float:
         """The value of a member's metric."""
 
+    async def v2_nodes(self) -> int | None:
+        """The visible keys and directories in the root of the v2 tree; None if the v2 API is disabled."""
+
     async def listens(self, endpoint: str) -> bool:
         """Whether the endpoint accepts connections."""
 

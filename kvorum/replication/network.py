@@ -18,13 +18,15 @@ from kvorum.client.interfaces import Timeout
 from kvorum.client.settings import TLS, Settings
 from kvorum.client.transport.endpoints import parse_endpoint
 from kvorum.ctl.metrics import http_context, read_metrics
+from kvorum.ctl.v2 import client as v2
+from kvorum.ctl.v2.responses import V2Error
 from kvorum.errors import Code, Status
 from kvorum.keyspaces import ANY_EPOCH, path_prefix
 from kvorum.methods import OPERATOR_SNAPSHOT
 from kvorum.node.backup import checksum
 from kvorum.pb.operator_pb2 import ReplicateRequest, Users
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequest, WatchRequest
-from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError, Unsuitable
+from kvorum.replication.interfaces import Interrupted, Q, R, ReplicationError, Unsuitable, together
 from kvorum.replication.snapshot_file import SnapshotFile, reading
 from kvorum.wire.client import RpcError
 
@@ -165,6 +167,28 @@ class Cluster:
                 return sample.value
         raise ReplicationError(f"{self._role} {address} lacks the metric {name}: upgrade it to the latest etcd 3.4")
 
+    async def v2_nodes(self) -> int | None:
+        """See `Connection`. Each member has its own --enable-v2, so all are tried."""
+        results = await together(*(asyncio.to_thread(self._v2_nodes, address) for address in self.endpoints))
+        if counts := [one for one in results if isinstance(one, int)]:
+            return max(counts)
+        failures = [one for one in results if isinstance(one, V2Error)]
+        if rejections := [one for one in failures if not isinstance(one, v2.Unavailable) or one.was_rejected]:
+            raise ReplicationError(f"{self._role}: {_v2_reason(rejections[0])}")
+        if len(failures) == len(results):
+            raise Interrupted(f"{self._role}: {_v2_reason(failures[0])}")
+        return None
+
+    def _v2_nodes(self, address: str) -> int | V2Error | None:
+        context = http_context(self._tls)
+        endpoints = (v2.endpoint(address, context is not None),)
+        access = v2.Access(endpoints, lambda: context or v2.tls_context(None), total_s=METRICS_TIMEOUT_S)
+        try:
+            response = v2.Client(access).send(v2.keys_request("GET", "/"))
+            return None if response.status == 404 else len(response.event().node.nodes)
+        except V2Error as error:
+            return error
+
     async def listens(self, endpoint: str) -> bool:
         """Uses neither TLS nor a login, so that wrong credentials or a paused member do not look like a stopped one."""
         address, loop = parse_endpoint(endpoint).address, asyncio.get_running_loop()
@@ -179,6 +203,10 @@ class Cluster:
             return False
         transport.close()
         return True
+
+
+def _v2_reason(error: V2Error) -> str:
+    return "; ".join(error.reasons) if isinstance(error, v2.Unavailable) else str(error)
 
 
 def _check(descriptor: int) -> None:

@@ -9,6 +9,7 @@ from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup import checksum
+from kvorum.node.backup.contents import V2_BUCKET, named_keyspaces, v2_nodes
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.telemetry.log import Logger
 from kvorum.utl.new_member import NewMember, make_data_dir
@@ -33,6 +34,7 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
             with ProgressBar("checking", size_bytes) as progress:
                 checksum.check(descriptor, progress.advance)
         log.info("restoring snapshot", path=path, wal_dir=member.wal_path, data_dir=member.data_dir)
+        _warn_of_omissions(BackupDatabase(descriptor), how.replica, log)
         with ProgressBar("restoring", size_bytes) as progress:
             file = BackupDatabase(descriptor, progress.advance)
             revision = make_data_dir(
@@ -46,3 +48,22 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
     finally:
         os.close(descriptor)
     log.info("restored snapshot", path=path, data_dir=member.data_dir, revision=revision)
+
+
+def _warn_of_omissions(file: BackupDatabase, replica: bool, log: Logger) -> None:
+    if dict(file.rows(b"cluster")).get(b"clusterVersion", b"").startswith((b"3.4", b"3.5")):
+        log.info("a snapshot of etcd has no v2 keys: copy any from the running etcd with `kvorumctl migrate`")
+    if not replica:
+        return
+    if named := named_keyspaces(file):
+        log.warn(
+            "named keyspaces are not restored into a replica: follow each with `kvorumctl --keyspace=NAME replica "
+            "follow --source-keyspace=NAME`, or move it with `kvorumctl keyspace move`",
+            keyspaces=sorted({entry.name for entry in named}),
+        )
+    if V2_BUCKET in file.buckets:
+        log.warn(
+            "v2 keys and users are not restored into a replica: before a cutover, copy the keys with "
+            "`kvorumctl migrate`",
+            v2_nodes=v2_nodes(file),
+        )

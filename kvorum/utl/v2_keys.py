@@ -12,12 +12,12 @@ from kvorum.node.backup.wal import EtcdLog
 from kvorum.pb.etcd_log_pb2 import LogEntry, OldRequest, SnapFile
 from kvorum.telemetry.log import Logger
 
-_KEYS: Final = "1"
-"""The directory of the v2 store that holds clients' keys; "0" holds the members."""
+_DIRECTORIES: Final = ("1", "2")
+"""The directories of the v2 store that hold clients' keys, and users and roles; "0" holds the members."""
 
 
 def warn_of_v2_keys(snap: Path, wal: EtcdLog | None, log: Logger) -> None:
-    """Logs a warning if the migration leaves v2 keys behind."""
+    """Logs a warning if the migration leaves v2 keys or users behind."""
     keys = index = 0
     newest = max(snap.glob("*-*.snap"), default=None)
     if newest is not None:
@@ -29,7 +29,8 @@ def warn_of_v2_keys(snap: Path, wal: EtcdLog | None, log: Logger) -> None:
     writes = 0 if wal is None else sum(map(_is_v2_write, wal.entries(index)))
     if keys or writes:
         log.warn(
-            "v2 keys are not migrated: copy them from a running etcd with `kvorumctl migrate`",
+            "v2 keys are not migrated: copy them from a running etcd with `kvorumctl migrate`, and set up any v2 "
+            "users again",
             v2_keys_in_snapshot=keys,
             v2_writes_in_wal=writes,
         )
@@ -37,7 +38,7 @@ def warn_of_v2_keys(snap: Path, wal: EtcdLog | None, log: Logger) -> None:
 
 def _count_keys(store: bytes) -> int:
     top = (orjson.loads(store)["Root"]["Children"] or {}) if store else {}
-    nodes = [top[_KEYS]] if _KEYS in top else []
+    nodes = [top[name] for name in _DIRECTORIES if name in top]
     keys = 0
     while nodes:
         children = nodes.pop()["Children"]
@@ -53,4 +54,6 @@ def _is_v2_write(entry: LogEntry) -> bool:
         request = OldRequest.FromString(entry.data)
     except DecodeError:  # a v3 request
         return False
-    return request.method in ("PUT", "POST") and request.path.startswith(f"/{_KEYS}".encode())
+    return request.method in ("PUT", "POST") and request.path.startswith(
+        tuple(f"/{name}".encode() for name in _DIRECTORIES)
+    )

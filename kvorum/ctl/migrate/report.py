@@ -50,6 +50,7 @@ class Report:
                 lines.append(f"  and {len(problems) - EXAMPLES} more; -w json lists all")
         if self.source_changed:
             lines.append(f"The source changed during the copy: its index went from {self.index} to {self.final_index}.")
+        lines.append("The source's v3 data is not copied: keys, leases, users, keyspaces and settings.")
         lines.append("Hidden nodes, whose names start with _, cannot be listed: only those in --hidden are included.")
         return "\n".join(lines) + "\n"
 

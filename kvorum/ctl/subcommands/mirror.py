@@ -46,6 +46,9 @@ NAMED_KEYS: Final = 20
 PLACES: Final = b"kvorumctl/mirror/"
 """The prefix under which a mirror stores its progress in the destination. These keys are never copied."""
 
+_OMITTED: Final = "Not mirrored: revisions, history, users, roles, settings, other keyspaces and v2 keys."
+_NO_LEASES: Final = " Without --leases, copied keys have no lease."
+
 
 class KeyMapping(NamedTuple):
     """Maps source keys to destination keys, preserving their order."""
@@ -460,6 +463,7 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
     ):
         for client in (source, there):
             await session.log_in(client)
+        print(_OMITTED + ("" if how.leases else _NO_LEASES), file=sys.stderr, flush=True)
         mirror = Mirror(source, there, how)
         working = asyncio.ensure_future(mirror.run())
         telling = asyncio.ensure_future(_tell(mirror, session))

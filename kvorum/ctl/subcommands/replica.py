@@ -13,19 +13,23 @@ from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, reason
 from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.subcommands.operator import Run, agrees, log, operator_command, show_progress
 from kvorum.ctl.subcommands.replica_shell import command_line, run_stop_command, stop_command_problem
-from kvorum.ctl.text.replica_status import lines, losses, status_of
+from kvorum.ctl.text.replica_status import lines, losses, retirement, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.replication import recovery
+from kvorum.replication.catalog import Keyspaces
 from kvorum.replication.cutover import Cutover, Options
 from kvorum.replication.etcd import open_source
 from kvorum.replication.follow import Follower
 from kvorum.replication.interfaces import (
+    RETRY_S,
+    Connection,
     Interrupted,
     ReplicationError,
     Unsuitable,
     alongside,
 )
 from kvorum.replication.keyspace import Keyspace, state_name
+from kvorum.replication.leftovers import Leftovers, named_entries
 from kvorum.replication.seed import follow_named
 from kvorum.urls import split_host_port
 
@@ -57,10 +61,22 @@ async def follow(run: Run) -> None:
 
     async def drive(follower: Follower) -> None:
         current[:] = [follower]
-        await alongside(follower.run(), show_progress(follower, run.host))
+        await alongside(follower.run(), show_progress(follower, run.host), report_leftovers(follower))
+
+    async def report_leftovers(follower: Follower) -> None:
+        """A standby may be promoted without a cutover, when its source can no longer be inspected."""
+        while (claim := follower.claim) is None:
+            await asyncio.sleep(RETRY_S)
+        try:
+            side = await open_source(source)
+            leftovers.report(await leftovers.find(side, await side.position(), await claim.target.describe()))
+        except ReplicationError as error:
+            log(f"Cannot check for data that is not replicated: {error}")
+        await asyncio.Future()
 
     try:
         source = await run.source()
+        leftovers = _leftovers(run, source, consent=True)
         if name:
             importer = run.importer(run.keyspaces, name)
             await follow_named(source, importer, run.settings, drive, reseed=run.given["reseed"])
@@ -76,29 +92,41 @@ async def cutover(run: Run) -> None:
     hook, timeout_s = run.given["stop-source"], run.freeze_timeout_s
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
     stop = partial(run_stop_command, hook) if hook else _prompt_for_stop if can_prompt else None
+    connection = await run.source()
+    leftovers = _leftovers(run, connection, consent=run.given["leave-behind"])
     options = Options(
         timeout_s,
         stop,
         stop_is_required=bool(hook),
         stop_problem=stop_command_problem(hook) if hook else "",
         abort_command=command_line(run, "replica", "abort"),
+        leftovers=leftovers,
     )
-    move = Cutover(await run.source(), await run.target(), run.host, options)
+    move = Cutover(connection, await run.target(), run.host, options)
     if run.given["dry-run"]:
         source, replica, verified = await move.dry_run()
         revision, behind = replica.header.revision, source.header.revision - replica.header.revision
         hashes = "HashKV matches" if verified else "HashKV was not compared, since the source has compacted further"
         run.show(
             f"Ready for a cutover at revision {revision}, {behind} behind. {hashes}. Nothing was changed.\n",
-            {"revision": revision, "lag_revisions": behind, "verified": verified is not None},
+            {
+                "revision": revision,
+                "lag_revisions": behind,
+                "verified": verified is not None,
+                "left_behind": leftovers.reported,
+            },
         )
         return
     promoted = await move.run()
     pause = "" if move.pause_s is None else f"; writes paused for {move.pause_s:.3f} s"
     run.show(
         f"The replica is active at revision {promoted.header.revision}, epoch {promoted.entry.epoch}{pause}\n",
-        {**status_of(promoted, run.host.now_ms()), "pause_seconds": move.pause_s},
+        {**status_of(promoted, run.host.now_ms()), "pause_seconds": move.pause_s, "left_behind": leftovers.reported},
     )
+
+
+def _leftovers(run: Run, source: Connection, *, consent: bool) -> Leftovers:
+    return Leftovers(Keyspaces(source, run.host), run.keyspaces, log, consent=consent)
 
 
 async def _prompt_for_stop(endpoints: Sequence[str]) -> None:
@@ -157,12 +185,12 @@ async def promote(run: Run) -> None:
     if bump <= 0:
         raise CommandFailed("--bump-revision must be positive", EXIT_BAD_ARGUMENTS)
     target = await run.target()
-    before = await target.describe()
+    before = await target.describe(v2=not run.session.keyspace)
     if before.entry.state == CatalogEntry.ACTIVE:
         raise CommandFailed(f"the {_subject(run)} is already active")
     if keep_leases and before.entry.state != CatalogEntry.RETIRED:
         raise CommandFailed("--keep-leases is only for a retired or restored cluster", EXIT_BAD_ARGUMENTS)
-    await run.confirm(losses(before, bump, keep_leases))
+    await run.confirm(losses(before, bump, keep_leases, await _other_keyspaces(run)))
     after = await recovery.force_promotion(target, before.entry, bump, keep_leases, run.host.now_ms())
     text = f"The {_subject(run)} is active at revision {after.header.revision}, epoch {after.entry.epoch}\n"
     run.show(text, status_of(after, run.host.now_ms()))
@@ -172,14 +200,19 @@ async def promote(run: Run) -> None:
 async def retire(run: Run) -> None:
     """Runs `replica retire`."""
     target = await run.target()
-    now = await target.describe()
+    now = await target.describe(v2=not run.session.keyspace)
     if now.entry.state != CatalogEntry.RETIRED:
         await run.confirm(
             f"The {_subject(run)} at {now.header.cluster_id:x} ({state_name(now.entry)}, epoch {now.entry.epoch}, "
             f"revision {now.header.revision}) will reject all clients. Only `replica promote --force` undoes that."
+            + retirement(now, await _other_keyspaces(run))
         )
         await recovery.retire(target, now.entry)
     run.session.write(f"The {_subject(run)} is retired\n")
+
+
+async def _other_keyspaces(run: Run) -> list[CatalogEntry]:
+    return [] if run.session.keyspace else await named_entries(run.keyspaces)
 
 
 def _subject(run: Run) -> str:

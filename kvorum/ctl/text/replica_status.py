@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
+from kvorum.replication.catalog import SERVING
 from kvorum.replication.keyspace import state_name
+from kvorum.replication.leftovers import listed
 
 
 def status_of(description: Description, now_ms: int) -> dict[str, Any]:
@@ -42,8 +45,8 @@ def lines(status: dict[str, Any]) -> str:
     return "".join(f"{name:<{width}} {value}\n" for name, value in known.items())
 
 
-def losses(description: Description, bump_revision: int, keep_leases: bool) -> str:
-    """The consequences of a forced promotion."""
+def losses(description: Description, bump_revision: int, keep_leases: bool, named: Sequence[CatalogEntry] = ()) -> str:
+    """The consequences of a forced promotion. `named` has the cluster's keyspaces, if the default one is promoted."""
     entry, revision = description.entry, description.header.revision
     progress = entry.progress
     points = [f"Writes that another copy accepted after revision {revision} are lost."]
@@ -57,6 +60,16 @@ def losses(description: Description, bump_revision: int, keep_leases: bool) -> s
             points.append(f"Replication had failed: {progress.error}.")
         if entry.attempt.phase == Attempt.SEALED:
             points.append("A cutover has copied everything: `replica cutover` can finish it without these losses.")
+        if not entry.name:
+            points.append(
+                "The source's v2 keys, and its named keyspaces without a replica here, stay at the source. "
+                "This cluster grants v2 locks that are held there."
+            )
+    if description.v2.nodes:
+        points.append(f"This cluster starts to serve its own {_v2_nodes(description)}, which may be out of date.")
+    served = {one.name for one in named if one.state in SERVING}
+    if waiting := [one for one in named if one.name not in served]:
+        points.append(f"These keyspaces stay inactive until each is promoted with --keyspace: {listed(waiting)}.")
     if keep_leases:
         points.append("Leases are kept: a client may renew one and believe that it holds a lock whose key was lost.")
     else:
@@ -64,6 +77,18 @@ def losses(description: Description, bump_revision: int, keep_leases: bool) -> s
     points.append(f"The revision rises by {bump_revision} and all history is compacted, so watchers must list again.")
     points.append("Two clusters will accept writes, unless the other one is stopped or cut off from all clients.")
     return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
+
+
+def retirement(description: Description, named: Sequence[CatalogEntry]) -> str:
+    """What else a retirement of the default keyspace does, and does not do."""
+    text = f" It stops serving its {_v2_nodes(description)}." if description.v2.nodes else ""
+    if serving := [one for one in named if one.state in SERVING]:
+        text += f" These keyspaces stay active until each is retired with --keyspace: {listed(serving)}."
+    return text
+
+
+def _v2_nodes(description: Description) -> str:
+    return f"{description.v2.nodes}{' or more' * description.v2.more} v2 keys and directories"
 
 
 def _time(unix_ms: int) -> str:

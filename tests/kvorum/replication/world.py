@@ -180,7 +180,9 @@ class Etcd(Store):
         return rpc.AlarmResponse(alarms=alarms + [rpc.AlarmMember(memberID=1, alarm=rpc.NOSPACE)] * self.no_space)
 
     def Status(self, _request):
-        return rpc.StatusResponse(header=self.header, leader=1, dbSize=self.size_bytes, dbSizeInUse=self.revision)
+        return rpc.StatusResponse(
+            header=self.header, version="3.5.1", leader=1, dbSize=self.size_bytes, dbSizeInUse=self.revision
+        )
 
     def AuthStatus(self, _request):
         return rpc.AuthStatusResponse(authRevision=self.auth_revision)

@@ -1,0 +1,194 @@
+"""The table of docs/operations/copying.md: each procedure carries each kind of data over, or names it."""
+
+import json
+import subprocess
+from contextlib import closing, contextmanager
+
+import pytest
+
+from kvorum import Client
+from kvorum.client import api
+from kvorum.pb import rpc_pb2 as rpc
+from loadtest.harness.launcher import Kind, Server, running, wait_until
+from loadtest.harness.replicas import tool
+from tests.kvorum.utl import commands as utl
+from tests.v2 import FLAGS, V2
+
+DEFAULT = {"keys", "history", "leases", "users"}
+NAMED = {f"alpha {kind}" for kind in (*DEFAULT, "settings")}
+V2_DATA = {"v2 keys", "v2 users"}
+QUOTA = 50_000_000
+
+
+def ctl(server, line, code=0):
+    command = [tool("kvorumctl"), f"--endpoints={server.address}", "--command-timeout=30s", *line.split()]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120)
+    assert done.returncode == code and "Traceback" not in done.stderr, done.stderr
+    return done.stderr + done.stdout
+
+
+def fill(db):
+    db.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=3600))
+    db.put("key", "old")
+    db.put("key", "new")
+    db.call(api.PUT, rpc.PutRequest(key=b"leased", lease=7))
+    db.add_role("role")
+    db.call(api.USER_ADD, rpc.AuthUserAddRequest(name="user", options={"no_password": True}))
+
+
+def fill_v2(server):
+    with V2(server.address) as v2:
+        assert v2.set("/lock", "owner", ttl=3600).status == 201
+        assert v2.call("PUT", "auth/roles/app", json={"role": "app"}).status == 201
+
+
+def found(db):
+    key, leased = db.get("key"), db.call(api.RANGE, rpc.RangeRequest(key=b"leased")).kvs
+    kinds = {
+        "keys": key is not None and key.value == b"new",
+        "history": key is not None and key.version == 2,
+        "leases": [kv.lease for kv in leased] == [7],
+        "users": "user" in db.users() and "role" in db.call(api.ROLE_LIST, rpc.AuthRoleListRequest()).roles,
+    }
+    return {kind for kind, is_there in kinds.items() if is_there}
+
+
+def in_keyspace(server, name):
+    with Client([server.address], keyspace=name, timeout=30) as db:
+        kinds = found(db)
+    has_quota = json.loads(ctl(server, f"keyspace status {name} -w json"))["quota_bytes"] == QUOTA
+    return {f"alpha {kind}" for kind in kinds | ({"settings"} if has_quota else set())}
+
+
+def contents(server):
+    """The kinds of data that a server has. Its named keyspaces must be active."""
+    with Client([server.address], timeout=30) as db, V2(server.address) as v2:
+        kinds = found(db)
+        paths = {"v2 keys": "keys/lock", "v2 users": "auth/roles/app"}
+        kinds |= {kind for kind, path in paths.items() if v2.call("GET", path).status == 200}
+    has_alpha = server.kind is Kind.KVORUM and "alpha" in ctl(server, "keyspace list")
+    return kinds | (in_keyspace(server, "alpha") if has_alpha else set())
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    """A member with every kind of data, its snapshot, and the output of `snapshot save`."""
+    with running(Kind.KVORUM, FLAGS) as server:
+        ctl(server, f"keyspace create alpha --quota={QUOTA}")
+        for keyspace in (None, "alpha"):
+            with Client([server.address], keyspace=keyspace, timeout=30) as db:
+                fill(db)
+        fill_v2(server)
+        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        path = tmp_path_factory.mktemp("saved") / "snapshot.db"
+        yield server, path, ctl(server, f"snapshot save {path}")
+
+
+@contextmanager
+def restored(file, directory, *flags, kind=Kind.KVORUM):
+    directory.mkdir(exist_ok=True)
+    with closing(Server(kind, directory, FLAGS if kind is Kind.KVORUM else {})) as server:
+        done = utl.restore(kind, file, server, *flags)
+        assert done.returncode == 0, done.stderr
+        server.start()
+        yield server, done.stderr
+
+
+def activate(server):
+    ctl(server, "--keyspace=alpha replica promote --force --keep-leases --yes")
+
+
+def test_restore_force_new_cluster_and_salvage_carry_everything(source, tmp_path):
+    with restored(source[1], tmp_path / "first") as (server, log):
+        assert "named keyspaces start retired" in log
+        activate(server)
+        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        server.stop()
+        server.flags = {**server.flags, "force-new-cluster": "true"}
+        server.start()
+        activate(server)
+        assert contents(server) == DEFAULT | NAMED | V2_DATA
+        server.stop()
+        with restored(server.data_dir, tmp_path / "second") as (salvaged, _):
+            activate(salvaged)
+            assert contents(salvaged) == DEFAULT | NAMED | V2_DATA
+
+
+def test_restore_into_etcd_carries_the_default_keyspace_and_save_names_the_rest(source, tmp_path):
+    _, file, _ = source
+    with restored(file, tmp_path, kind=Kind.REFERENCE) as (etcd, _):
+        assert contents(etcd) == DEFAULT
+
+
+def test_cutover_names_what_stays_and_only_one_cluster_serves_a_v2_lock(source, tmp_path):
+    def grants_lock(server):
+        with V2(server.address) as v2:
+            return v2.set("/lock", "other", prevExist="false").status == 201
+
+    def renews_lock(server):
+        with V2(server.address) as v2:
+            return v2.set("/lock", "owner", prevValue="owner", ttl=3600).status == 200
+
+    with restored(source[1], tmp_path / "old") as (old, _):
+        activate(old)
+        with restored(source[1], tmp_path / "new", "--replica") as (new, log):
+            assert '"keyspaces":["alpha"]' in log.replace(" ", "") and "v2 keys and users are not restored" in log
+            cutover = f"replica cutover --source={old.address} --freeze-timeout=30s"
+            output = ctl(new, f"{cutover} --dry-run", 1)
+            for text in ("without a replica at the target: alpha", "1 v2 keys", "v2 users", "--leave-behind"):
+                assert text in output
+            assert "--leave-behind" in ctl(new, cutover, 1)
+            assert renews_lock(old) and not grants_lock(new)
+
+            output = ctl(new, f"migrate --into=v2 --source={old.address}", 1)
+            assert "role app" in output and "v3 data is not copied" in output
+            assert renews_lock(old) and not renews_lock(new)
+            assert "at the target: alpha" in ctl(new, f"{cutover} --leave-behind")
+            assert not renews_lock(old) and not grants_lock(old) and not grants_lock(new) and renews_lock(new)
+            assert contents(new) == DEFAULT | {"v2 keys"}
+
+            ctl(old, f"keyspace move alpha --to={new.address} --freeze-timeout=30s")
+            assert in_keyspace(new, "alpha") == NAMED
+            output = ctl(new, "replica retire", 1)
+            assert "stops serving its 1 v2 keys" in output and "retired with --keyspace: alpha" in output
+
+
+def test_failover_names_what_it_loses(source, tmp_path):
+    origin, file, _ = source
+    with restored(file, tmp_path, "--replica") as (server, _):
+        follow = f"--endpoints={server.address} --keyspace=beta replica follow --source={origin.address}"
+        log = tmp_path / "follow.log"
+        with log.open("wb") as file, subprocess.Popen([tool("kvorumctl"), *follow.split()], stderr=file) as follower:
+            try:
+                wait_until(lambda: "without a replica at the target: alpha" in log.read_text(), "the report")
+            finally:
+                follower.kill()
+        output = ctl(server, "replica promote --force --yes")
+        for text in ("v2 keys, and its named keyspaces", "promoted with --keyspace: beta", "leases are revoked"):
+            assert text in output
+        assert contents(server) == DEFAULT - {"leases"}
+
+
+def test_mirror_carries_keys_and_names_the_rest(source):
+    with running(Kind.KVORUM, FLAGS) as target:
+        output = ctl(source[0], f"make-mirror --once {target.address}")
+        assert "history, users, roles, settings, other keyspaces and v2 keys" in output and "no lease" in output
+        assert contents(target) == {"keys"}
+        assert "no lease" not in ctl(source[0], f"make-mirror --once --leases {target.address}")
+        assert contents(target) == {"keys", "leases"}
+
+
+def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
+    with running(Kind.REFERENCE, FLAGS) as etcd:
+        with Client([etcd.address], timeout=30) as db:
+            fill(db)
+        fill_v2(etcd)
+        with restored(utl.save(etcd.address, tmp_path / "etcd.db"), tmp_path / "new", "--replica") as (replica, log):
+            assert "a snapshot of etcd has no v2 keys" in log
+            assert "v2 keys under 1 top-level" in ctl(replica, f"replica cutover --source={etcd.address} --dry-run", 1)
+        etcd.stop()
+        with closing(Server(Kind.KVORUM, tmp_path, FLAGS)) as server:
+            done = utl.tool(Kind.KVORUM, "migrate", "--from", etcd.data_dir, *utl.new_member(server))
+            assert "v2 keys are not migrated" in done.stderr and "v2 users" in done.stderr
+            server.start()
+            assert contents(server) == DEFAULT
