@@ -25,7 +25,7 @@ from kvorum.node.membership import Row
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry
 from kvorum.telemetry.log import Logger
 from kvorum.utl.files import locked
-from kvorum.utl.new_member import NewMember, make_data_dir
+from kvorum.utl.new_member import NewMember, make_data_dir, term_of
 from kvorum.utl.v2_keys import warn_of_v2_keys
 
 _CHANGE: Final = 1
@@ -71,7 +71,8 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
                 )
         warn_of_v2_keys(snap, written, log)
         log.info("migrating etcd data", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
-        revision = make_data_dir(member, identity, _Fill(file, index, _cluster_version(file), written), log)
+        term = max(1, term_of(file), 0 if written is None else written.last_term)
+        revision = make_data_dir(member, identity, _Fill(file, index, _cluster_version(file), written), log, term)
     executed = 0 if written is None else max(0, written.last_index - index)
     log.info("migrated etcd data", data_dir=member.data_dir, revision=revision, entries_from_log=executed)
 

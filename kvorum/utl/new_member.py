@@ -17,6 +17,7 @@ from kvorum.node import datadir
 from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.named import stored_ids
 from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, bootstrap_bytes, write_identity
 from kvorum.node.membership import Membership, Row
@@ -33,6 +34,9 @@ from kvorum.urls import Url
 
 FOUNDED: Final = Cursor(index=1, term=1)
 """The Raft log starts after this entry."""
+
+TERM_MARGIN: Final = 1000
+"""The source's cluster may have held elections that its data does not show."""
 
 Fill = Callable[[Database, Iterable[Row], Cursor], int]
 """Fills an empty database, with these rows and this cursor in its last write; returns the revision."""
@@ -64,6 +68,11 @@ class NewMember(NamedTuple):
         return founder(self.name, self.cluster, self.cluster_token)
 
 
+def term_of(file: BackupDatabase) -> int:
+    """The term of the last entry that etcd 3.5 or later applied to its database; otherwise 0."""
+    return int.from_bytes(dict(file.rows(b"meta")).get(b"term", b"")[:8])
+
+
 def _is_unused(path: Path, allowed: Path | None = None) -> bool:
     """Whether a directory is missing or empty. It may be a mount point, and `allowed` one inside it."""
     if not path.is_dir():
@@ -71,8 +80,11 @@ def _is_unused(path: Path, allowed: Path | None = None) -> bool:
     return all(child.name == datadir.LOST_AND_FOUND or child == allowed for child in path.iterdir())
 
 
-def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) -> int:
+def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, source_term: int = 0) -> int:
     """Creates the data directory, or nothing on failure. Returns the store's revision.
+
+    Elections start above `source_term`, if it is known: the cluster may keep its source's ID, and clients such as
+    Patroni then reject responses with a lower term.
 
     Raises DataDirError, OSError and any error from `fill`.
     """
@@ -80,7 +92,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     wal_was_there = Path(member.wal_path).exists()
     try:
         datadir.prepare(member.data_dir, member.wal_dir, log)
-        revision = _fill(member, identity, fill, log)
+        revision = _fill(member, identity, fill, log, source_term + TERM_MARGIN if source_term else FOUNDED.term)
         write_identity(member.data_dir, identity)
     except BaseException:
         created = [f"{member.data_dir}/member" if was_there else member.data_dir]
@@ -96,7 +108,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     return revision
 
 
-def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) -> int:
+def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, term: int) -> int:
     membership = Membership()
     members = membership.found(bootstrap_bytes(identity))
     db_path = f"{member.data_dir}/member/db"
@@ -120,7 +132,8 @@ def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger) 
     snapshot = SnapshotRecord(FOUNDED.index, FOUNDED.term, encode_conf_state(membership.conf_state()))
     wal_path = Path(member.wal_path)
     with WriteAheadLog.create(DiskDirectory(wal_path), metadata, snapshot=snapshot) as wal:
-        wal.append([], HardState(FOUNDED.term, 0, FOUNDED.index))
+        # Entry 1 keeps its term, so that members whose sources differ in their terms still have the same log.
+        wal.append([], HardState(term, 0, FOUNDED.index))
         wal.sync()
     keep_names(wal_path)
     keep_names(Path(db_path))

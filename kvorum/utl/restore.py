@@ -12,7 +12,7 @@ from kvorum.node.backup import checksum
 from kvorum.node.backup.contents import V2_BUCKET, named_keyspaces, v2_nodes
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.telemetry.log import Logger
-from kvorum.utl.new_member import NewMember, make_data_dir
+from kvorum.utl.new_member import NewMember, make_data_dir, term_of
 
 
 class RestoreOptions(NamedTuple):
@@ -44,6 +44,7 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
                     how.bump_revision, members, cursor
                 ),
                 log,
+                term_of(BackupDatabase(descriptor)),
             )
     finally:
         os.close(descriptor)
@@ -52,7 +53,9 @@ def restore(path: str, member: NewMember, how: RestoreOptions, resolve: Resolve,
 
 def _warn_of_omissions(file: BackupDatabase, replica: bool, log: Logger) -> None:
     if dict(file.rows(b"cluster")).get(b"clusterVersion", b"").startswith((b"3.4", b"3.5")):
-        log.info("a snapshot of etcd has no v2 keys: copy any from the running etcd with `kvorumctl migrate`")
+        log.info(
+            "a snapshot of etcd has no v2 keys or users: copy any keys from the running etcd with `kvorumctl migrate`"
+        )
     if not replica:
         return
     if named := named_keyspaces(file):

@@ -115,7 +115,8 @@ def test_restore_force_new_cluster_and_salvage_carry_everything(source, tmp_path
 
 
 def test_restore_into_etcd_carries_the_default_keyspace_and_save_names_the_rest(source, tmp_path):
-    _, file, _ = source
+    _, file, output = source
+    assert "keyspaces (alpha) and v2 data, which etcd does not restore" in output
     with restored(file, tmp_path, kind=Kind.REFERENCE) as (etcd, _):
         assert contents(etcd) == DEFAULT
 
@@ -169,6 +170,18 @@ def test_failover_names_what_it_loses(source, tmp_path):
         assert contents(server) == DEFAULT - {"leases"}
 
 
+def test_keyspace_import_and_restore_carry_one_keyspace_and_name_the_rest(source):
+    file = source[1]
+    with running(Kind.KVORUM) as server:
+        for line in (f"import plain {file}", f"restore plain {file} --yes"):
+            assert "--from-keyspace (alpha)" in ctl(server, f"keyspace {line}", 128)
+            output = ctl(server, f"keyspace {line} --from-keyspace=-")
+            assert "named keyspaces (alpha)" in output and "v2 keys" in output
+            assert in_keyspace(server, "plain") == NAMED - {"alpha settings"}
+        ctl(server, f"keyspace import alpha {file} --from-keyspace=alpha")
+        assert in_keyspace(server, "alpha") == NAMED
+
+
 def test_mirror_carries_keys_and_names_the_rest(source):
     with running(Kind.KVORUM, FLAGS) as target:
         output = ctl(source[0], f"make-mirror --once {target.address}")
@@ -183,8 +196,10 @@ def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
         with Client([etcd.address], timeout=30) as db:
             fill(db)
         fill_v2(etcd)
-        with restored(utl.save(etcd.address, tmp_path / "etcd.db"), tmp_path / "new", "--replica") as (replica, log):
-            assert "a snapshot of etcd has no v2 keys" in log
+        file = utl.save(etcd.address, tmp_path / "etcd.db")
+        with restored(file, tmp_path / "restored") as (server, log):
+            assert contents(server) == DEFAULT and "a snapshot of etcd has no v2 keys" in log
+        with restored(file, tmp_path / "new", "--replica") as (replica, _):
             assert "v2 keys under 1 top-level" in ctl(replica, f"replica cutover --source={etcd.address} --dry-run", 1)
         etcd.stop()
         with closing(Server(Kind.KVORUM, tmp_path, FLAGS)) as server:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 from kvorum import AsyncClient, EtcdError
 from kvorum.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, reason
@@ -40,6 +43,24 @@ def save(call: Invocation) -> None:
     session.write(f"Snapshot saved at {path}\n")
     if saved.version:
         session.write(f"Server version {saved.version}\n")
+    if extras := _ignored_by_etcd(path):
+        print(f"The snapshot also holds {extras}, which etcd does not restore", file=sys.stderr)
+
+
+def _ignored_by_etcd(path: str) -> str:
+    from kvorum.replication.interfaces import ReplicationError
+    from kvorum.replication.snapshot_file import SnapshotFile, reading
+
+    if not hasattr(os, "pread"):  # Windows
+        return ""
+    try:
+        with reading(path), Path(path).open("rb") as opened:
+            file = SnapshotFile(opened.fileno())
+    except ReplicationError as error:
+        print(f"Warning: {error}", file=sys.stderr)
+        return ""
+    named = [f"named keyspaces ({file.listed_keyspaces})"] * file.has_named_keyspaces
+    return " and ".join(named + ["v2 data"] * file.has_v2_tree)
 
 
 def moved(call: Invocation) -> None:

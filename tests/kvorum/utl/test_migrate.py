@@ -32,7 +32,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
-from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member, token, tool, write_with_users
+from tests.kvorum.utl.commands import LEASE, fill, hash_kv, new_member, save, token, tool, write_with_users
 from tests.node.backup.log_files import LogFiles, entry, snapshot, state
 
 KVORUM, REFERENCE = Kind.KVORUM, Kind.REFERENCE
@@ -315,6 +315,29 @@ def test_v2_keys_cause_a_warning(origin: Server, member: Server, snapshot_count:
     origin.stop()
     log = migrate(origin.data_dir, member)
     assert ("v2 keys are not migrated" in log, "cannot check" in log) == (has_v2, False)
+
+
+def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(origin: Server, tmp_path: Path) -> None:
+    def term(server: Server) -> int:
+        with Api(server.address) as api:
+            return api(PutRequest(key=b"key")).header.raft_term
+
+    def term_after(name: str, *arguments: str | Path) -> int:
+        (tmp_path / name).mkdir()
+        with closing(Server(KVORUM, tmp_path / name)) as server:
+            assert tool(KVORUM, *arguments, *new_member(server)).returncode == 0
+            server.start()
+            return term(server)
+
+    origin.start()
+    origin.restart()
+    before = term(origin)
+    file = save(origin.address, tmp_path / "etcd.db")
+    origin.stop()
+    migrated = term_after("migrated", "migrate", "--from", origin.data_dir)
+    assert migrated > before
+    assert term_after("restored", "snapshot", "restore", file) > before
+    assert term_after("salvaged", "snapshot", "restore", tmp_path / "migrated" / "data") > migrated
 
 
 def test_a_start_on_etcd_s_data_points_to_migrate(origin: Server, member: Server) -> None:
