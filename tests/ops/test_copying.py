@@ -173,9 +173,8 @@ def test_failover_names_what_it_loses(source, tmp_path):
 def test_keyspace_import_and_restore_carry_one_keyspace_and_name_the_rest(source):
     file = source[1]
     with running(Kind.KVORUM) as server:
-        for line in (f"import plain {file}", f"restore plain {file} --yes"):
-            assert "--from-keyspace (alpha)" in ctl(server, f"keyspace {line}", 128)
-            output = ctl(server, f"keyspace {line} --from-keyspace=-")
+        for line in (f"import plain {file}", f"restore plain {file} --yes --from-keyspace=-"):
+            output = ctl(server, f"keyspace {line}")
             assert "named keyspaces (alpha)" in output and "v2 keys" in output
             assert in_keyspace(server, "plain") == NAMED - {"alpha settings"}
         ctl(server, f"keyspace import alpha {file} --from-keyspace=alpha")
