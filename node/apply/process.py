@@ -13,7 +13,7 @@ from kvorum import errors
 from kvorum.node import membership
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.host.host import Host
-from kvorum.node.apply.host.quota import is_disk_full, shortage
+from kvorum.node.apply.host.quota import PRESSURE_BYTES, is_disk_full, shortage
 from kvorum.node.apply.keyspaces.metrics import KeyspaceMetrics
 from kvorum.node.apply.keyspaces.upkeep import KeyspaceUpkeep
 from kvorum.node.apply.leadership import Leadership
@@ -47,6 +47,8 @@ from kvorum.node.links.frames import (
     BACKUP_ASK,
     CHECKPOINT_ASK,
     DEFRAGMENTING,
+    DISK_PRESSURE,
+    FLUSH_REQUEST,
     FLUSHED,
     GRANT_RETURNED,
     HEADER_BYTES,
@@ -190,6 +192,8 @@ class Apply:
         )
         self._requests_committed = 0
         self._bytes_since_check = 0
+        self._has_disk_pressure = False
+        self._flush_at_index = 0
         self._next_tick_at = 0.0
         self._more_reads = False
         self._background_at = 0.0
@@ -399,6 +403,8 @@ class Apply:
             state = state_of(self._child, self._machine, self._reads, self._metrics, self._times, self._health)
             state["metrics"] |= self._keyspace_metrics.snapshot(now)
             self._links.send_control(frame.sender, Kind.STATE, answer(frame, state))
+        elif kind == Kind.FLUSH_REQUEST:
+            (self._flush_at_index,) = FLUSH_REQUEST.unpack_from(data, HEADER_BYTES)
         elif kind == Kind.LEADING:
             term, valid_until = LEADING.unpack_from(data, HEADER_BYTES)
             self._leadership.on_confirmed(term, valid_until, now)
@@ -556,6 +562,15 @@ class Apply:
             reason = shortage(in_use_bytes, self._config.quota_backend_bytes, free_bytes, unflushed_bytes)
             if reason is not None:
                 self._raise_no_space(reason, is_disk=shortage(0, None, free_bytes, unflushed_bytes) is not None)
+        is_high = bool(self._alarms.active(AlarmType.NOSPACE)) and (
+            self._has_disk_pressure or free_bytes < PRESSURE_BYTES
+        )
+        if is_high != self._has_disk_pressure:
+            self._has_disk_pressure = is_high
+            self._links.send_control(Process.RAFT, Kind.DISK_PRESSURE, DISK_PRESSURE.pack(is_high))
+        if 0 < self._flush_at_index <= database.position.cursor.index:
+            self._flush_at_index = 0
+            self._flusher.request()
         flushed = self._flusher.tick(self._now(), has_room=free_bytes >= unflushed_bytes)
         if flushed is not None:
             self._links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))

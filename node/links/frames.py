@@ -66,6 +66,8 @@ class Kind(IntEnum):
     BACKUP_ASK = 48  # front -> apply: a client wants a snapshot
     BACKUP = 49  # apply -> front: the backup file's path
     KEYSPACE_WATCH_ASK = 50  # watch -> apply: WATCH_ASKs of named keyspaces, in SECTIONs
+    DISK_PRESSURE = 58  # apply -> raft: the store needs the WAL's disk space, or no longer does
+    FLUSH_REQUEST = 59  # raft -> apply: flush the store, so that WAL segments can be deleted
     DEFRAGMENTING = 60  # apply -> front: defragmentation started or finished (feature-gated)
 
 
@@ -99,6 +101,8 @@ def unpack(data: bytes) -> Frame:
 APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's cursor; a MembershipState follows
 LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, solo reads granted
 FLUSHED: Final = struct.Struct("<Q")  # raft index
+DISK_PRESSURE: Final = struct.Struct("<?")
+FLUSH_REQUEST: Final = struct.Struct("<Q")  # the raft index that the flush must cover
 SERVING: Final = struct.Struct("<Q?B")  # store revision, whether authentication is enabled, catalog state
 STATE_ASK: Final = struct.Struct("<Q")  # request number; a STATE frame repeats it before its JSON
 PROGRESS: Final = struct.Struct("<Q")  # raft index

@@ -12,7 +12,18 @@ from typing import Any, Final, Protocol
 
 from kvorum.node.config import Config
 from kvorum.node.identity import REMOVED
-from kvorum.node.links.frames import APPLIED, FLUSHED, HEADER_BYTES, KEPT, PROGRESS, READ_ASK, Frame, Kind, Process
+from kvorum.node.links.frames import (
+    APPLIED,
+    DISK_PRESSURE,
+    FLUSHED,
+    HEADER_BYTES,
+    KEPT,
+    PROGRESS,
+    READ_ASK,
+    Frame,
+    Kind,
+    Process,
+)
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.links.state import answer
@@ -223,6 +234,8 @@ class Driver:
                 self._delivery.on_progress(*PROGRESS.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.FLUSHED:
                 self._retention.on_flushed(*FLUSHED.unpack_from(frame.data, HEADER_BYTES))
+            elif kind == Kind.DISK_PRESSURE:
+                self._retention.on_disk_pressure(*DISK_PRESSURE.unpack_from(frame.data, HEADER_BYTES))
             elif kind == Kind.MEMBERS:
                 self.membership.learn(MembershipState.FromString(frame.data[HEADER_BYTES:]))
                 self._update_gate()

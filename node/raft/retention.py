@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from kvorum.node.config import Config
-from kvorum.node.links.frames import CHECKPOINT_ASK, Kind, Process
+from kvorum.node.links.frames import CHECKPOINT_ASK, FLUSH_REQUEST, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.raft.core import ConfState, Message, Snapshot
 from kvorum.node.raft.reconfiguration import Reconfiguration
@@ -16,7 +16,7 @@ from kvorum.node.raft.storage import LogStorage
 from kvorum.node.raft.transport import Transport
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
-from kvorum.node.raft.writer import Disk, LogWriter
+from kvorum.node.raft.writer import RETRY_S, Disk, LogWriter
 from kvorum.telemetry.log import Logger
 
 RETAINED_BYTES: Final = 320_000_000
@@ -53,6 +53,8 @@ class Retention:
         self._remove = remove
         self._outgoing = Outgoing()
         self._flushed = 0
+        self._flush_requested = 0
+        self._trim_again_at = 0.0
         self.storage = LogStorage(log, self._offer)
         """The log as the core reads it."""
 
@@ -60,6 +62,18 @@ class Retention:
         """The store is durable up to `flushed`, so the log can be compacted."""
         self._flushed = flushed
         self._trim()
+
+    def on_disk_pressure(self, is_high: bool) -> None:
+        """Under pressure the WAL shrinks to one segment, which gives the store space to rewrite its files."""
+        self._log.keeps_spare = not is_high
+        self._disk.run(self._log.prepare_segment)
+
+    def _limits(self) -> tuple[int, int]:
+        """The WAL's limits in bytes and segments. Without space for the next segment, it gives up its oldest."""
+        log = self._log
+        if not self._config.max_wals or (log.keeps_spare and not log.lacks_space):
+            return RETAINED_BYTES, self._config.max_wals
+        return 0, max(1, log.segment_count - 1) if log.keeps_spare else 1
 
     def _trim(self) -> None:
         """Compacts the log if it exceeds its limit in entries or in bytes."""
@@ -74,17 +88,18 @@ class Retention:
         if (floor := self._outgoing.floor) is not None:
             compact = min(compact, floor)  # the receiver of that checkpoint continues with the log
         if (is_due or compact > log.snapshot.index) and not self._record_snapshot(flushed, state):
-            return
+            compact = min(compact, log.snapshot.index)
         if compact > 0:
             self.storage.compact(compact)
-            released = log.release(compact, self._config.max_wals)
+            released = log.release(compact, self._limits()[1])
             if is_due or released:
                 self._logger.info("compacted Raft logs", compact_index=compact, files=released)
             if released:
                 self._disk.run(log.remove_released)
+                self._disk.run(log.prepare_segment)
 
     def _excess_index(self) -> int:
-        return min(self._flushed, self._log.excess_index(RETAINED_BYTES, self._config.max_wals))
+        return min(self._flushed, self._log.excess_index(*self._limits()))
 
     def _record_snapshot(self, flushed: int, state: ConfState) -> bool:
         log = self._log
@@ -132,7 +147,18 @@ class Retention:
         self._outgoing.end(member, self._now())
 
     def tick(self) -> None:
-        """Removes unused checkpoints."""
+        """Removes unused checkpoints, and segments if disk space is short."""
+        if self._log.lacks_space or not self._log.keeps_spare:
+            self._free_space()
         for path in self._outgoing.expire(self._now()):
             self._disk.run(partial(self._remove, path))
+            self._trim()
+
+    def _free_space(self) -> None:
+        index = self._log.excess_index(*self._limits())
+        if index > max(self._flushed, self._flush_requested):
+            self._flush_requested = index
+            self._links.send_control(Process.APPLY, Kind.FLUSH_REQUEST, FLUSH_REQUEST.pack(index))
+        elif 0 < index <= self._flushed and self._now() >= self._trim_again_at:
+            self._trim_again_at = self._now() + RETRY_S  # a snapshot transfer or a full segment may prevent it
             self._trim()

@@ -21,7 +21,9 @@ from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
     PutRequest,
     RangeRequest,
+    RequestOp,
     StatusRequest,
+    TxnRequest,
 )
 from kvorum.ranges import end_of_prefix
 from loadtest.harness import processes
@@ -122,9 +124,46 @@ def test_a_disk_filled_by_puts(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
         assert alarms(api) == []
 
 
-def test_a_database_that_could_not_flush_goes_on_when_there_is_room(roomy: tuple[SmallDisk, ServerOnDisk]) -> None:
+@pytest.mark.parametrize(("size_bytes", "disk_mib"), [(500_000, 512), (500_000, 256), (800, 300)])
+def test_documented_steps_recover_a_disk_that_the_data_filled(tmp_path: Path, size_bytes: int, disk_mib: int) -> None:
+    batch = max(1, min(128, 500_000 // size_bytes))
+
+    def put(api: Api, first: int) -> bool:
+        puts = [PutRequest(key=b"%07d" % number, value=bytes(size_bytes)) for number in range(first, first + batch)]
+        status = api.status(TxnRequest(success=[RequestOp(request_put=one) for one in puts]))
+        assert status in (OK, errors.NO_SPACE)
+        return status == OK
+
+    with on_small_disk(tmp_path, disk_mib * MIB) as (disk, server), Api(server.address) as api:
+        unharmed = Unharmed(server)
+        count = 0
+        while put(api, count):
+            count += batch
+        for first in range(0, count, 256):
+            keys_ = [b"%07d" % number for number in range(first, min(count, first + 256), 2)]
+            api(TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys_]))
+        api(CompactionRequest(revision=api(StatusRequest()).header.revision, physical=True))
+        wait_until(lambda: len(list(disk.outside.glob("data/member/wal/*.wal"))) == 1, "the WAL to shrink")
+        api(DefragmentRequest())
+        assert api(StatusRequest()).dbSize < (0.6 if batch == 1 else 1.3) * count * size_bytes
+        disarm(api)
+        assert all(put(api, first) for first in range(count, count + count // 8, batch))
+        assert api(RangeRequest(key=b"0", range_end=b"%07d" % count, count_only=True)).count == count // 2
+        assert alarms(api) == []
+        unharmed.check()
+
+
+@pytest.fixture
+def without_spare_segment(tmp_path: Path) -> Iterator[tuple[SmallDisk, ServerOnDisk]]:
+    """The WAL has nothing to give up, so a full disk stays full."""
+    with on_small_disk(tmp_path, 120 * MIB) as (disk, server):
+        wait_until(lambda: server.logged("WAL housekeeping failed") > 0, "the preallocation to fail")
+        yield disk, server
+
+
+def test_a_database_that_could_not_flush_goes_on_when_there_is_room(without_spare_segment) -> None:
     """RocksDB refuses every write after a failed flush, and resumes by itself within seconds of there being room."""
-    disk, server = roomy
+    disk, server = without_spare_segment
     unharmed = Unharmed(server)
     with Api(server.address) as api, ThreadPoolExecutor(1) as pool:
         for number in range(20):

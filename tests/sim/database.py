@@ -14,7 +14,7 @@ from operator import itemgetter
 from random import Random
 from typing import Any, Protocol
 
-from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database
+from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database, TableUsage
 from kvorum.node.apply.mvcc.iterators import overlay
 
 _Rows = dict[bytes, bytes]
@@ -209,6 +209,7 @@ class SimulatedDatabase(Database):
     # figures
 
     table_bytes = 0
+    table_usage = TableUsage(0, 0, 0)
     blob_usage = BlobUsage(0, 0, 0)
 
     @property

@@ -9,6 +9,10 @@ MIB: Final = 1 << 20
 RESERVE_BYTES: Final = 16 * MIB
 """Free space required beyond the unflushed data, so that the alarm is raised before writes fail."""
 
+PRESSURE_BYTES: Final = 512 * MIB
+"""With less free space than this during a NOSPACE alarm, the WAL shrinks until the alarm is disarmed. Not earlier: its
+segments are the reserve from which the store gets the space to reclaim its garbage."""
+
 _DISK_FULL: Final = "No space left on device"
 _NO_SPACE: Final = (_DISK_FULL, "Disk quota exceeded")
 

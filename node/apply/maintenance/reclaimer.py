@@ -1,4 +1,4 @@
-"""Frees disk space in the background: the garbage in blob files, and the second copies that formats 1 and 2 held."""
+"""Frees disk space in the background: deleted rows and values, and the second copies that formats 1 and 2 held."""
 
 from __future__ import annotations
 
@@ -6,16 +6,19 @@ from math import inf
 from typing import Final, Protocol
 
 from kvorum.node.apply.host.host import Host, Job
-from kvorum.node.apply.mvcc.database import BlobUsage
-from kvorum.node.apply.mvcc.engine import MIB
+from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
+from kvorum.node.apply.mvcc.engine import LARGE_BYTES, MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.telemetry.log import Logger
 
 GARBAGE_SHARE: Final = 0.4
 MIN_GARBAGE_BYTES: Final = 64 * MIB
-"""With this much garbage in the store the oldest blob files are rewritten. Over a cycle through all files that copies
-at most 1.5 bytes per byte freed."""
+"""With this much garbage in the store the SST files are rewritten, and then the oldest blob files if it is in those.
+Over a cycle through all files that copies at most 1.5 bytes per byte freed."""
+
+ROW_OVERHEAD_BYTES: Final = 64
+"""More than RocksDB adds to a row in an SST file."""
 
 REWRITTEN_SHARE: Final = 0.25
 
@@ -30,13 +33,25 @@ RETRY_S: Final = 60.0
 MIN_PAUSE_S: Final = 0.002
 
 
-def needs_rewrite(blobs: BlobUsage, table_bytes: int) -> bool:
-    """Whether the oldest blob files should be rewritten."""
+def needs_rewrite(blobs: BlobUsage, table_bytes: int, table_garbage_bytes: int = 0) -> bool:
+    """Whether files should be rewritten."""
     store_bytes = blobs.size_bytes + table_bytes
     return (
-        blobs.garbage_bytes >= max(MIN_GARBAGE_BYTES, GARBAGE_SHARE * store_bytes)
+        blobs.garbage_bytes + table_garbage_bytes >= max(MIN_GARBAGE_BYTES, GARBAGE_SHARE * store_bytes)
         or blobs.files > SPARE_FILES + store_bytes // MEAN_FILE_BYTES
     )
+
+
+def table_garbage(tables: TableUsage, used_bytes: int) -> int:
+    """Estimates the deleted bytes in SST files from their tombstones, whichever tables the rows were in.
+
+    A deleted row counts as an average one. If the deleted rows were the large ones, the bytes that the data in use
+    cannot explain are a better estimate: it is stored at most twice.
+    """
+    by_count = tables.size_bytes * tables.tombstones // max(1, tables.rows)
+    live_bytes = 2 * used_bytes + ROW_OVERHEAD_BYTES * max(0, tables.rows - tables.tombstones)
+    by_size = min(tables.size_bytes - live_bytes, tables.tombstones * LARGE_BYTES)
+    return min(tables.size_bytes, max(by_count, by_size))
 
 
 class OtherKeyspaces(Protocol):
@@ -57,6 +72,9 @@ class Reclaimer:
         self._database = store.database
         self._store = store
         self._seen_compaction = -1
+        self._table_garbage_bytes = 0
+        self._surviving_tombstones = 0
+        """Those left by a rewrite that freed little, as when RocksDB only moves a file. They trigger no other."""
         self._migration = store.migration
         self._host = host
         self._logger = logger
@@ -100,24 +118,33 @@ class Reclaimer:
             self._job = self._host.run_in_thread("reclaim", self._rewrite)
 
     def _has_garbage(self) -> bool:
-        blobs, compaction = self._database.blob_usage, self._store.compaction
+        blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction
         finished = compaction.finished_revision + (self._others.reclaims if self._others else 0)
         v2 = self._store.v2
         if v2 is not None:
             finished += 1 + v2.freed_bytes // V2_FREED_BYTES
+        used_bytes = blobs.size_bytes + tables.size_bytes
         if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
             used_bytes = self._store.sizes()[1] + (self._others.used_bytes() if self._others else 0)
             used_bytes += v2.window_bytes if v2 is not None else 0
             blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
-        return needs_rewrite(blobs, self._database.table_bytes)
+        self._surviving_tombstones = min(self._surviving_tombstones, tables.tombstones)
+        tables = tables._replace(tombstones=tables.tombstones - self._surviving_tombstones)
+        self._table_garbage_bytes = table_garbage(tables, used_bytes)
+        return needs_rewrite(blobs, tables.size_bytes, self._table_garbage_bytes)
 
     def _rewrite(self) -> None:
         database = self._database
         try:
-            database.check_space(database.table_bytes)
+            before_bytes, garbage_bytes = database.table_bytes, self._table_garbage_bytes
+            database.check_space(max(0, before_bytes - garbage_bytes))
             database.rewrite_tables()
+            tables = database.table_usage
+            self._surviving_tombstones = (
+                tables.tombstones if tables.size_bytes > before_bytes - garbage_bytes / 4 else 0
+            )
             if needs_rewrite(database.blob_usage, database.table_bytes):
                 database.rewrite_blobs(REWRITTEN_SHARE)
         except Exception as error:

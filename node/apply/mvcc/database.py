@@ -9,10 +9,12 @@ apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan 
 raise `ReadFailed`, and a scan that has raised must not be resumed.
 """
 
+import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import accumulate
 from math import ceil, inf
 from operator import itemgetter
 from pathlib import Path
@@ -30,7 +32,7 @@ from rocksdict import (
 )
 
 from kvorum.node.apply.mvcc.blob_check import BlobCheck
-from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, open_rocksdb
+from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.rows import CURSOR
@@ -58,6 +60,7 @@ _PARALLEL_ROWS: Final = 120
 
 _BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
 _BLOB_GC: Final = "enable_blob_garbage_collection"
+_UNFLUSHED_TOMBSTONES: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
 _BLOB_BYTES: Final = "rocksdb.live-blob-file-size"
 
 _CURSOR: Final = Struct(">QQQqQ")
@@ -125,6 +128,14 @@ class BlobUsage(NamedTuple):
     files: int
     size_bytes: int
     garbage_bytes: int
+
+
+class TableUsage(NamedTuple):
+    """Space usage of all SST files. A deleted row stays, with a tombstone, until RocksDB compacts both."""
+
+    size_bytes: int
+    rows: int
+    tombstones: int
 
 
 class Database:
@@ -399,33 +410,43 @@ class Database:
             self._compact(CompactOptions())
 
     def rewrite_blobs(self, share: float) -> None:
-        """Copy the live values out of this share of the blob files, the oldest first.
-
-        Checks for damage and disk space beforehand, because RocksDB rejects all writes after meeting either.
-        """
+        """Copy the live values out of this share of the blob files, the oldest first, in steps that fit on the disk."""
         with self._rewriting:
             files = listed_blob_files(self._db)
-            if not files:
-                return
-            count = ceil(len(files) * share)
-            oldest = list(files)[: count + 1]  # RocksDB takes a share, and flushes may add files meanwhile
-            check = BlobCheck(Path(self._path, name) for name in oldest)
-            while not check.advance(MIB):
-                self._raise_if_closing()
-            if check.error is not None:
-                raise self._read_failed(Exception(f"IO error: {check.error}"))
-            if check.corrupt is not None:
-                raise self._read_failed(Exception(f"Corruption: invalid blob file {check.corrupt}"))
-            self.check_space(sum(map(files.__getitem__, oldest)) + min(self.table_bytes, _MAX_COMPACTION_BYTES))
-            options = CompactOptions()
-            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-            cutoff = min(1.0, (count + 0.1) / len(files))
-            # Only for this run: otherwise every compaction would copy the oldest values, garbage or not.
-            try:
-                self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(cutoff)})
-                self._compact(options)
-            finally:
-                self._db.set_options({_BLOB_GC: "false"})
+            remaining = list(files)[: ceil(len(files) * share)]
+            while remaining:
+                table_bytes = min(self.table_bytes, _MAX_COMPACTION_BYTES)
+                sizes = accumulate(map(files.__getitem__, remaining))
+                count = sum(table_bytes + size_bytes <= self._spare_bytes() for size_bytes in sizes)
+                self._rewrite_oldest(files, max(1, count), table_bytes)
+                before, files = files, listed_blob_files(self._db)
+                if before.keys() <= files.keys():
+                    raise Exception(f"RocksDB did not rewrite {remaining[0]}: see {self._path}/LOG")
+                remaining = [name for name in remaining if name in files]
+
+    def _rewrite_oldest(self, files: dict[str, int], count: int, table_bytes: int) -> None:
+        """Checks for damage and disk space beforehand, because RocksDB rejects all writes after meeting either."""
+        oldest = list(files)[: count + 1]  # RocksDB takes a share, and flushes may add files meanwhile
+        check = BlobCheck(Path(self._path, name) for name in oldest)
+        while not check.advance(MIB):
+            self._raise_if_closing()
+        if check.error is not None:
+            raise self._read_failed(Exception(f"IO error: {check.error}"))
+        if check.corrupt is not None:
+            raise self._read_failed(Exception(f"Corruption: invalid blob file {check.corrupt}"))
+        self.check_space(sum(map(files.__getitem__, oldest[:count])) + table_bytes)
+        options = CompactOptions()
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        cutoff = min(1.0, (count + 0.1) / len(files))
+        # Only for this run: otherwise every compaction would copy the oldest values, garbage or not.
+        try:
+            self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(cutoff)})
+            self._compact(options)
+        finally:
+            self._db.set_options({_BLOB_GC: "false"})
+
+    def _spare_bytes(self) -> int:
+        return shutil.disk_usage(self._path).free - margin_bytes(self.unflushed_bytes)
 
     def check_space(self, size_bytes: int) -> None:
         """Raise a database error unless new files of this size fit, with a margin for concurrent writes."""
@@ -437,7 +458,13 @@ class Database:
 
     def _compact(self, options: CompactOptions) -> None:
         errors = self._property(_BACKGROUND_ERRORS)
-        self._db.compact_range(None, None, options)  # RocksDB's C API drops the status
+        # RocksDB splits the work at this many input bytes, and deletes each part's inputs before it starts the next.
+        step_bytes = min(_MAX_COMPACTION_BYTES, max(MIB, self._spare_bytes() // 2))
+        try:
+            self._db.set_options({"max_compaction_bytes": str(step_bytes)})
+            self._db.compact_range(None, None, options)  # RocksDB's C API drops the status
+        finally:
+            self._db.set_options({"max_compaction_bytes": str(_MAX_COMPACTION_BYTES)})
         self._raise_if_closing()
         self.check_writable()
         if self._property(_BACKGROUND_ERRORS) > errors:
@@ -454,6 +481,16 @@ class Database:
     def table_bytes(self) -> int:
         """The size of the SST files."""
         return self._property("rocksdb.live-sst-files-size")
+
+    @property
+    def table_usage(self) -> TableUsage:
+        """Row counts of the SST files. RocksDB loads them for a few files at a time, so they are extrapolated."""
+        files = [file for file in self._db.live_files() if file["num_entries"]]
+        size_bytes = self.table_bytes
+        scale = size_bytes / max(1, sum(file["size"] for file in files))
+        deletions = round(scale * sum(file["num_deletions"] for file in files))
+        rows = round(scale * sum(file["num_entries"] for file in files)) - deletions
+        return TableUsage(size_bytes, rows, deletions + sum(map(self._property, _UNFLUSHED_TOMBSTONES)))
 
     @property
     def blob_usage(self) -> BlobUsage:

@@ -89,9 +89,14 @@ def listed_blob_files(db: Rdict) -> dict[str, int]:
     return {f"{int(number):06}.blob": int(total) - int(garbage) for number, total, garbage in found}
 
 
+def margin_bytes(unflushed_bytes: int) -> int:
+    """The free space that a rewrite leaves for concurrent writes, above the threshold of the NOSPACE alarm."""
+    return 2 * unflushed_bytes + RESERVE_BYTES + 4 * MIB
+
+
 def check_space(path: str, size_bytes: int, unflushed_bytes: int) -> None:
     """Raises a database error unless so much fits in the directory. Only an allocation reveals a user's quota."""
-    needed_bytes = size_bytes + 2 * (unflushed_bytes + RESERVE_BYTES)  # twice the threshold of the NOSPACE alarm
+    needed_bytes = size_bytes + margin_bytes(unflushed_bytes)
     try:
         if shutil.disk_usage(path).free < needed_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -55,6 +55,10 @@ class Flusher:
         self._requests += requests
         self._bytes += size_bytes
 
+    def request(self) -> None:
+        """Makes a flush due, however little was written."""
+        self._bytes += FLUSH_BYTES
+
     def tick(self, now: float, *, has_room: bool) -> int | None:
         """Starts a flush if one is due. Returns the durable Raft index if it has advanced.
 

@@ -90,6 +90,10 @@ class WriteAheadLog:
         self._snapshot_at = (-1, 0)
         self._released: list[_Segment] = []
         self._prepared: File | None = None
+        self.keeps_spare = True
+        """Whether `prepare_segment` preallocates the next segment, or frees it for the store."""
+        self.lacks_space = False
+        """Whether the disk had no space for the next segment, since the last release."""
         self._prepare_lock = threading.Lock()
         self._sync_lock = threading.Lock()
         self._failure: LogFailed | None = None
@@ -379,6 +383,7 @@ class WriteAheadLog:
             self._released.append(segment)
             names.append(segment.name)
         if names:
+            self.lacks_space = False
             self._entries.forget_before(segments[0].sequence)
             self._cache.forget_before(self.first_index)
         return names
@@ -398,14 +403,29 @@ class WriteAheadLog:
                 segment.file.close()
 
     def prepare_segment(self) -> None:
-        """Preallocates the next segment if needed, so that no append waits for it.
+        """Preallocates the next segment if needed, so that no append waits for it; without `keeps_spare`, deletes it.
 
         Call it from a helper thread at startup and whenever `segment_count` changes. Raises OSError, or LogFull, after
         which the current segment remains usable.
         """
         with self._prepare_lock:
-            if self._prepared is None:
-                self._prepared = _make_segment_file(self._directory, self._segment_bytes, self._fsync)
+            if self.keeps_spare:
+                self._prepared = self._prepared or self._allocate_segment()
+                return
+            if self._prepared is not None:
+                self._prepared.close()
+                self._prepared = None
+            if NEXT_SEGMENT_NAME in self._directory.names():
+                self._directory.remove(NEXT_SEGMENT_NAME)
+
+    def _allocate_segment(self) -> File:
+        try:
+            file = _make_segment_file(self._directory, self._segment_bytes, self._fsync)
+        except LogFull:
+            self.lacks_space = True
+            raise
+        self.lacks_space = False
+        return file
 
     def reserve(self, size_bytes: int) -> None:
         """Ensures space for `size_bytes` of records, creating a segment if needed. Raises LogFull, OSError.
@@ -414,7 +434,8 @@ class WriteAheadLog:
         """
         segment, end = self._tail
         if end + size_bytes > segment.capacity:
-            self.prepare_segment()
+            with self._prepare_lock:
+                self._prepared = self._prepared or self._allocate_segment()
 
     @property
     def segment_count(self) -> int:
@@ -487,7 +508,7 @@ class WriteAheadLog:
             file, self._prepared = self._prepared, None
             try:
                 if file is None:
-                    file = _make_segment_file(self._directory, self._segment_bytes, self._fsync)
+                    file = self._allocate_segment()
                 new = _install(self._directory, file, head, sequence, first_index, capacity, self._fsync)
             except OSError as error:
                 self._fail(f"{NEXT_SEGMENT_NAME}: {error}", error)

@@ -4,8 +4,9 @@ from contextlib import closing
 
 import pytest
 
-from kvorum.node.links.frames import CHECKPOINT, FLUSHED, Kind
+from kvorum.node.links.frames import CHECKPOINT, DISK_PRESSURE, FLUSH_REQUEST, FLUSHED, HEADER_BYTES, Kind, Process
 from kvorum.node.raft import retention
+from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME
 from tests.node.raft.driver_group import KIB, MEMBERS, SEGMENT_BYTES, A, C, Group, founded, proposal
 
 
@@ -55,3 +56,29 @@ def test_a_follower_that_fails_every_snapshot_transfer_does_not_pin_the_wal(tmp_
             leader.driver.on_snapshot_sent(C, False)
             group.tick(10)
         assert leader.wal.segment_count == 5
+
+
+def test_disk_pressure_shrinks_the_wal_to_one_segment_until_it_ends(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        write_segments(group, 4, flushed=False)
+        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
+        group.tick(3)
+        (request,) = leader.links.take(Process.APPLY, Kind.FLUSH_REQUEST)
+        assert leader.wal.segment_count == 4, "the store has not flushed these entries"
+        leader.tell(Kind.FLUSHED, FLUSHED.pack(*FLUSH_REQUEST.unpack_from(request, HEADER_BYTES)))
+        group.tick()
+        assert leader.wal.segment_count == 1 and NEXT_SEGMENT_NAME not in leader.disk.entries
+        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(False))
+        write_segments(group, 6)
+        assert leader.wal.segment_count == 5 and NEXT_SEGMENT_NAME in leader.disk.entries
+
+
+def test_wal_reuses_its_oldest_segment_when_the_disk_has_no_space_for_another(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        write_segments(group, 3)
+        leader.disk.free_bytes = 0
+        before = leader.wal.last_index
+        write_segments(group, 8)
+        assert (leader.wal.last_index - before, leader.wal.segment_count) == (16, 3)

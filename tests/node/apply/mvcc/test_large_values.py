@@ -14,7 +14,7 @@ from kvorum.node.apply.maintenance import reclaimer
 from kvorum.node.apply.mvcc import compaction, deltas, migration, past
 from kvorum.node.apply.mvcc import store as store_module
 from kvorum.node.apply.mvcc.database import BlobUsage
-from kvorum.node.apply.mvcc.engine import check_space
+from kvorum.node.apply.mvcc.engine import check_space, margin_bytes
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
@@ -164,6 +164,55 @@ def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, with
     assert migrated.database.size_bytes < 2 * 28 * SIZE
     migrated.database.defragment()
     assert (migrated.database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+
+
+def test_defragmentation_takes_steps_that_fit_on_the_disk(migrated, with_garbage, monkeypatch):
+    expected, database = migrated.get(*ALL), migrated.database
+    database.rewrite_tables()
+    free_bytes = margin_bytes(database.unflushed_bytes) + database.table_bytes + 22 * SIZE
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free_bytes))
+    database.defragment()
+    assert (database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+
+
+@pytest.mark.parametrize("tiny_keys", [0, 1500])
+def test_deleted_small_values_are_freed_without_a_defragmentation(migrated, monkeypatch, tiny_keys):
+    monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
+    fill(migrated, range(500), size=800)
+    fill(migrated, range(5000, 5000 + tiny_keys), size=1)
+    migrated.database.defragment()
+    assert not reclaim(migrated)
+    before = migrated.database.size_bytes
+    migrated.delete(b"0", b"5")
+    migrated.commit()
+    migrated.compact(migrated.revision)
+    migrated.delete_compacted()
+    assert not reclaim(migrated)
+    assert migrated.database.size_bytes < before - 700_000
+
+
+def test_deleted_rows_of_any_table_are_freed_also_after_a_restart(migrated, monkeypatch):
+    monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
+    for value in (bytes(500), None):
+        migrated.database.write_unbatched([(b"x%04d" % number, value) for number in range(1000)])
+        migrated.database.flush()
+    migrated.reopen()
+    assert migrated.database.size_bytes > 500_000
+    assert not reclaim(migrated)
+    assert migrated.database.size_bytes < 20_000
+
+
+def test_store_with_few_deleted_rows_is_not_rewritten(migrated, monkeypatch):
+    monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
+    fill(migrated, range(1000), size=1)
+    migrated.database.defragment()
+    migrated.delete(b"0000", b"0100")
+    migrated.commit()
+    migrated.compact(migrated.revision)
+    migrated.delete_compacted()
+    files = set(migrated.path.glob("*.sst"))
+    assert not reclaim(migrated)
+    assert set(migrated.path.glob("*.sst")) == files
 
 
 def test_a_rewrite_that_would_come_close_to_the_nospace_alarm_is_rejected(tmp_path, monkeypatch):
