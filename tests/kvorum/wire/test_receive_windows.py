@@ -23,28 +23,27 @@ class InterleavingClient:
         self.h2.initiate_connection()
         self.unsent = {}
         self.statuses = {}
-        self.peak_bytes = 0
 
-    def start(self, size_bytes, path=PUT, end=True):
+    def start(self, request, path=PUT):
+        """`request` is a message or its size."""
         stream_id = self.h2.get_next_available_stream_id()
         self.h2.send_headers(stream_id, request_fields(path))
-        self.unsent[stream_id] = (memoryview(message(bytes(size_bytes))), end)
+        self.unsent[stream_id] = memoryview(message(bytes(request)))
         return stream_id
 
     def round_trip(self):
         while sendable := [one for one in self.unsent if self.h2.local_flow_control_window(one) > 0]:
             for stream_id in sendable:
-                rest, end = self.unsent[stream_id]
+                rest = self.unsent[stream_id]
                 size = min(len(rest), 16_384, self.h2.local_flow_control_window(stream_id))
                 if size > 0:
-                    self.h2.send_data(stream_id, bytes(rest[:size]), end_stream=end and size == len(rest))
-                    self.unsent[stream_id] = (rest[size:], end)
+                    self.h2.send_data(stream_id, bytes(rest[:size]), end_stream=size == len(rest))
+                    self.unsent[stream_id] = rest[size:]
                     if size == len(rest):
                         del self.unsent[stream_id]
         flight = self.h2.data_to_send()
         for at in range(0, len(flight), 64 * KIB):
             self.core.receive(flight[at : at + 64 * KIB], 1000.0)
-            self.peak_bytes = max(self.peak_bytes, self.core.unfinished_bytes)
         for event in self.h2.receive_data(self.core.take()):
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                 if b"grpc-status" in dict(event.headers):
