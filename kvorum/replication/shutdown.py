@@ -20,7 +20,7 @@ from kvorum.replication.interfaces import RETRY_S, Connection, ReplicationError,
 DRAIN_S: Final = 8.0
 """The wait for a member to which no stream could be opened. etcd drains for 5 s plus two election timeouts."""
 OPEN_TIMEOUT_S: Final = 5.0
-STOP_TIMEOUT_S: Final = 30.0
+STOP_TIMEOUT_S: Final = 60.0
 """How long the members may take after the operator's confirmation."""
 STOP_POLL_S: Final = 0.02
 

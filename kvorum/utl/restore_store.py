@@ -64,7 +64,7 @@ def restore_store(source: Source, member: NewMember, bump_revision: int, resolve
                 return EtcdImport(_StoreBuckets(complete, progress), database).run(bump_revision, members, cursor)
 
         log.info("restoring snapshot", path=str(db_path), wal_dir=member.wal_path, data_dir=member.data_dir)
-        term = entries[-1].term if entries else store.position.cursor.term
+        term = max([store.position.cursor.term, *(term for term, *_ in entries)])
         revision = make_data_dir(member, identity, fill, log, term)
     log.info("restored snapshot", data_dir=member.data_dir, revision=revision, entries_from_wal=len(entries))
 
