@@ -79,6 +79,7 @@ class Backend:
         self.watches = WatchService(
             transport, callers.resolve, now=loop.time, call_soon=loop.call_soon, call_later=loop.call_later
         )
+        self.keep_alives.terms = self.watches.shared.terms = invalidator.terms
         self.unary: dict[str, UnaryHandler] = {}
         self.streams: dict[str, StreamOpen] = {}
         self.add(PassThrough(transport, callers, self._relays))

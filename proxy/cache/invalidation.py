@@ -26,6 +26,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.proxy.cache.range_cache import RangeCache
+from kvorum.proxy.terms import HEAD_BYTES, Terms
 
 SERIALIZABLE: Final = b"8\x01"
 """The encoding of `serializable = true` in a RangeRequest."""
@@ -80,6 +81,7 @@ class Invalidator:
 
     def __init__(self, cache: RangeCache) -> None:
         self.cache = cache
+        self.terms = Terms()
         self._wanted = False
 
     def ask(self, prefix: bytes, message: bytes, now: float) -> tuple[bytes | None, bool]:
@@ -108,6 +110,7 @@ class Invalidator:
         """Handles a Range response, and caches it if `is_for_all`. `message` and `shown` are the client's request and
         response; `request` and `reply` are the member's, whose keys include the namespace."""
         cache = self.cache
+        self.terms.head = reply[:HEAD_BYTES]
         if not self._wanted and not cache.listens:
             cache.saw(header_revision(reply))
             return
@@ -146,6 +149,7 @@ class Invalidator:
     def on_events(self, message: bytes) -> None:
         """Handles a WatchResponse with full keys, before it is delivered."""
         cache = self.cache
+        self.terms.head = message[:HEAD_BYTES]
         if not cache.listens:
             cache.saw(header_revision(message))
             return
@@ -156,6 +160,7 @@ class Invalidator:
     def on_reply(self, path: str, request: bytes, reply: bytes) -> None:
         """Handles the response to any call but Range, with full keys."""
         cache = self.cache
+        self.terms.head = reply[:HEAD_BYTES]
         revision = header_revision(reply)
         cache.saw(revision)
         if cache.listens:

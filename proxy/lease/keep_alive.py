@@ -21,6 +21,7 @@ from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, Lea
 from kvorum.proxy import calls
 from kvorum.proxy.callers import Caller, Callers
 from kvorum.proxy.lease.renewals import Renewals
+from kvorum.proxy.terms import HEAD_BYTES, Terms
 from kvorum.timers import CallLater, CallSoon, Timer
 from kvorum.wire import grpc
 from kvorum.wire.calls import ClientStream, Fields, UnaryDone
@@ -72,7 +73,7 @@ class KeepAliveStream:
         source = self._source
         answer = source.renewals.ask(self._number, self._first_token + len(self._asks), lease_id, source.service.now())
         self._asks.append(lease_id)
-        self._answers.append(answer)
+        self._answers.append(answer and source.service.terms.raised(answer))
         if len(self._answers) == MAX_PENDING:
             self._stream.pause_reading()
         if answer is None:
@@ -230,6 +231,7 @@ class _Source:
             stream.cancel()
             return
         self._pause_s = 0.0
+        self.service.terms.head = message[:HEAD_BYTES]
         clients = self.clients
         for number, token in asks:
             client = clients.get(number)
@@ -304,6 +306,7 @@ class KeepAliveService:
         self.now = now
         self.call_soon = call_soon
         self.call_later = call_later
+        self.terms = Terms()
         self.waiting = 0
         """The number of pending keep-alives."""
         self._callers = callers

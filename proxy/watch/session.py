@@ -30,6 +30,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from kvorum.proxy.terms import Terms
 from kvorum.proxy.watch.batch import header_field
 from kvorum.proxy.watch.cohort import Cohort
 from kvorum.proxy.watch.group import ALL_KEPT_BYTES, Group
@@ -102,6 +103,7 @@ class SessionContext:
         self.call_soon = call_soon
         self.call_later = call_later
         self.now = now
+        self.terms = Terms()
         self.kept_bytes = 0
         self.max_kept_bytes = ALL_KEPT_BYTES
         self.watches = 0
@@ -309,6 +311,7 @@ class WatchSession:
         if not self.header:
             self._learn_header()
             return
+        self.header = self._shared.terms.raised(self.header)
         for ask in self._batch:
             stream = ask.stream
             if ask.kind is RequestKind.CREATE:
