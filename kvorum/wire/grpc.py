@@ -96,6 +96,18 @@ class MessageReader:
         size: int = unpack_prefix(self._buffer)[1] if held >= PREFIX_SIZE else 0
         return PREFIX_SIZE + size - held
 
+    def next_size(self) -> int | None:
+        """The size of the next message if it is complete; for gzip, as its trailer claims. Raises as `next`."""
+        buffer = self._buffer
+        if len(buffer) < PREFIX_SIZE:
+            return None
+        flag, size = unpack_prefix(buffer)
+        check_prefix(flag, size, self._limit, gzip=self._gzip)
+        end = PREFIX_SIZE + size
+        if len(buffer) < end:
+            return None
+        return int(max(size, min(int.from_bytes(buffer[end - 4 : end], "little"), self._limit)) if flag else size)
+
     def feed(self, data: bytes | memoryview) -> None:
         """Appends received bytes."""
         self._buffer += data

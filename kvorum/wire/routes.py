@@ -6,7 +6,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
 from kvorum.errors import Code
-from kvorum.keyspaces import route_of
+from kvorum.keyspaces import ROUTES, route_of
 from kvorum.methods import AT_MOST_ONCE
 from kvorum.timers import CallSoon
 from kvorum.wire.admission import WriteAdmission
@@ -84,7 +84,7 @@ class Route:
 
     def __init__(self, path: str) -> None:
         self.service, _, self.method = path.removeprefix("/").rpartition("/")
-        self.is_write = path in AT_MOST_ONCE
+        self.is_write = path.removeprefix(ROUTES) in AT_MOST_ONCE
         self.grace_s = WRITE_GRACE_S if self.is_write else 0.0
         self.started = 0
         self.received = 0

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class UnaryCall(Stream):
     """A unary call between its headers and its reply."""
 
-    __slots__ = ("gone", "head", "message", "reader", "route", "slot")
+    __slots__ = ("gone", "head", "reader", "route", "slot")
 
     gone: Callable[[], None]
     """Set only for calls that may wait long, so that other calls avoid the cost."""
@@ -41,7 +41,6 @@ class UnaryCall(Stream):
         self.slot = 0
         self.reader: grpc.MessageReader | None = None
         """A large write keeps it after delivery, which marks the call for release from the write admission."""
-        self.message: bytes | None = None
 
     @property
     def answered(self) -> bool:
@@ -68,30 +67,31 @@ class UnaryCall(Stream):
             return
         reader = self.reader
         try:
-            if self.message is None:
-                before = reader.held_bytes
-                self.message = reader.next()
-                if self.message is not None:  # it counts until its delivery
-                    connection.unfinished_bytes += len(self.message) - before + reader.held_bytes
-            if self.message is not None and reader.held_bytes:
+            size_bytes = reader.next_size()
+            if size_bytes is not None and reader.missing_bytes:
                 raise grpc.MessageError(Code.INTERNAL, "grpc: more than one message in a unary request")
-            if end_stream and self.message is None:
+            if end_stream and size_bytes is None:
                 text = "unexpected EOF" if reader.held_bytes else "grpc: no message in a unary request"
                 raise grpc.MessageError(Code.INTERNAL, text)
         except grpc.MessageError as fault:
             connection.fail(self.id, fault.code, fault.text)
             return
-        if end_stream and self.message is not None:
-            if self.route.is_write and len(self.message) > SMALL_MESSAGE_BYTES:
-                connection.admission.submit(self, len(self.message), partial(self._deliver, connection))
+        if end_stream and size_bytes is not None:
+            if self.route.is_write and size_bytes > SMALL_MESSAGE_BYTES:
+                connection.admission.submit(self, size_bytes, partial(self._deliver, connection, reader))
             else:
                 self.reader = None
-                self._deliver(connection)
+                self._deliver(connection, reader)
 
-    def _deliver(self, connection: "ServerConnection") -> None:
-        message, self.message = self.message, None
+    def _deliver(self, connection: "ServerConnection", reader: grpc.MessageReader) -> None:
+        """Decompresses only now, so that a waiting message takes no more memory than flow control has allowed."""
+        connection.on_delivered(self, reader.held_bytes)
+        try:
+            message = reader.next()
+        except grpc.MessageError as fault:
+            connection.fail(self.id, fault.code, fault.text)
+            return
         assert message is not None
-        connection.on_delivered(self, len(message))
         self.route.received += 1
         self.route.handler(connection, self.id, self.head, message)
 

@@ -537,9 +537,6 @@ class ServerConnection(KeepaliveConnection):
             self._discarded.pop(stream.id, None)
         if stream.reader is not None:
             held_bytes = stream.reader.held_bytes
-            if isinstance(stream, UnaryCall) and stream.message is not None:
-                held_bytes += len(stream.message)
-                stream.message = None
             if held_bytes:
                 stream.reader = grpc.MessageReader(0, gzip=False)
             self.on_delivered(stream, held_bytes)

@@ -11,6 +11,7 @@ import pytest
 from kvorum import errors
 from kvorum.client.exceptions import may_be_applied
 from kvorum.errors import Code, Status
+from kvorum.keyspaces import path_prefix, route_of
 from kvorum.methods import AT_MOST_ONCE, PUT, RANGE
 from kvorum.wire import frames
 from kvorum.wire.deadlines import WRITE_GRACE_S
@@ -61,7 +62,7 @@ def test_every_api_error_that_triggers_a_retry_means_not_applied():
 
 
 def held_call(path, timeout=b""):
-    peer = ServerPeer(unary={path: lambda *_: None}).started()
+    peer = ServerPeer(unary={route_of(path): lambda *_: None}).started()
     peer.shared.clock = lambda: peer.now
     more = [(b"grpc-timeout", timeout)] if timeout else []
     peer.feed(peer.headers(1, request_fields(path, more)), data(1, message(b""), end=True))
@@ -76,7 +77,7 @@ def advance(peer, seconds):
     return [peer.status(frame) for frame in peer.taken()]
 
 
-@pytest.mark.parametrize("path", sorted(AT_MOST_ONCE))
+@pytest.mark.parametrize("path", [*sorted(AT_MOST_ONCE), path_prefix(7, 1) + PUT])
 def test_expired_write_waits_for_its_client_then_reports_an_unknown_outcome(path):
     peer = held_call(path, b"20m")
     assert advance(peer, WRITE_GRACE_S) == []

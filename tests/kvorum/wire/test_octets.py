@@ -259,9 +259,7 @@ def check_accounts(peer: Peer) -> None:
     streams = peer.core.streams.values()
     assert peer.core.queued_bytes == sum(stream.queued_bytes for stream in streams)
     held = [stream.reader.held_bytes for stream in streams if stream.reader is not None]
-    whole = [len(stream.message) + 5 for stream in streams if getattr(stream, "message", None) and stream.reader]
-    assert peer.core.unfinished_bytes <= sum(held) + sum(whole)
-    assert peer.core.unfinished_bytes >= 0
+    assert peer.core.unfinished_bytes == sum(held)
 
 
 @pytest.mark.parametrize("gzip", [False, True])

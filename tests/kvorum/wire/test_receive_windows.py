@@ -6,7 +6,7 @@ import h2.events
 import pytest
 
 from kvorum.methods import LOCK, PUT
-from kvorum.wire import admission, frames
+from kvorum.wire import admission, frames, grpc
 from kvorum.wire.calls import UnaryClientCall
 from kvorum.wire.limits import KIB, MIB, ClientLimits, ServerLimits
 from kvorum.wire.server_connection import ServerConnection
@@ -148,6 +148,17 @@ def test_bursts_of_several_connections_share_the_limit_on_executing_writes():
     assert member.peak_bytes <= 2 * MIB
 
 
+def test_compressed_writes_wait_without_being_decompressed():
+    member = Member()
+    client = member.connect()
+    for _ in range(40):
+        stream_id = client.h2.get_next_available_stream_id()
+        client.h2.send_headers(stream_id, request_fields(PUT, [(b"grpc-encoding", b"gzip")]))
+        client.unsent[stream_id] = memoryview(grpc.frame_gzip(bytes(MIB)))
+    finish(member, [client], 40)
+    assert (set(client.statuses.values()), member.peak_bytes) == ({0}, 2 * MIB)
+
+
 def throttled_client(member):
     client = member.connect()
     ids = [client.start(500 * KIB) for _ in range(20)]
@@ -191,7 +202,7 @@ def test_complete_message_without_end_of_stream_counts_as_unfinished():
     for stream_id in (1, 3, 5):
         answer = peer.feed(peer.headers(stream_id, request_fields()), data(stream_id, message(bytes(10_000))))
     assert peer.status(answer[0]) == (8, "grpc: too many unfinished messages on the connection")
-    assert peer.core.unfinished_bytes == 20_000
+    assert peer.core.unfinished_bytes == 20_010
 
 
 def client_after(round_trip_s, **limits):
