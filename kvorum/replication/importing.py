@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, aclosing
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
@@ -13,11 +14,16 @@ from kvorum.replication.catalog import CREATE, SERVING, Keyspaces, already_exist
 from kvorum.replication.claim import TAKEOVER_S, Claim
 from kvorum.replication.cutover import LEASES_PER_WRITE
 from kvorum.replication.interfaces import Host, Interrupted, ReplicationError, retried
+from kvorum.replication.ordered_writes import OrderedWrites
 from kvorum.replication.snapshot_file import SnapshotFile
 
 CHUNK_BYTES: Final = 512 << 10
 CHUNK_ROWS: Final = 500
 """A member applies a chunk in one step, in about 5 ms."""
+
+CHUNK_S: Final = 0.005
+MAX_IN_FLIGHT: Final = 32
+"""Only as many chunks are in flight as fill the round trip: other tenants' requests would queue behind further ones."""
 
 MIN_RATE_BYTES: Final = 1 << 20
 """A slower import would look abandoned."""
@@ -124,19 +130,11 @@ class Importer(NamedTuple):
         keyspace = self.target.open(entry)
         created = await keyspace.describe()
         claim = Claim(keyspace, created, created.max_request_bytes, self.host)
-        now = asyncio.get_running_loop().time
         revision = max(1, file.compact_revision)
         with self.meter("importing", file.size_bytes) as meter:
-            for chunk in _chunks(_bumped(file.history(meter.advance), revision, bump_revision)):
-                data, last = chunk.SerializeToString(), chunk.rows[-1].key
-                not_before = now() + len(data) / self.rate_bytes
-                try:
-                    await claim.write(data)
-                except Interrupted:
-                    if (await claim.refresh()).entry.imported_row != last:  # otherwise only the response was lost
-                        raise
-                revision = max(revision, int.from_bytes(last[:8]))
-                await asyncio.sleep(not_before - now())
+            revision = max(
+                revision, await self._write(claim, _bumped(file.history(meter.advance), revision, bump_revision))
+            )
         leases = [] if action == ChangeRequest.FINISH_SEED else file.leases
         for start in range(0, len(leases), LEASES_PER_WRITE):
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
@@ -150,6 +148,30 @@ class Importer(NamedTuple):
         numbers = {"revision": revision, "compact_revision": compact_revision, "lease_count": len(leases)}
         await claim.change(action, lambda now: now.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers)
         return await keyspace.describe()
+
+    async def _write(self, claim: Claim, rows: Iterator[tuple[bytes, bytes]]) -> int:
+        """Writes the rows at the configured rate. Returns the last one's revision, or 0."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        await claim.refresh()
+        max_in_flight = min(MAX_IN_FLIGHT, 1 + int((now() - began) / CHUNK_S))
+        last = b""
+        async with aclosing(OrderedWrites(claim)) as writes:
+            for chunk in _chunks(rows):
+                data, last = chunk.SerializeToString(), chunk.rows[-1].key
+                not_before = now() + len(data) / self.rate_bytes
+                await writes.start(partial(_write_chunk, claim, data, last), len(data), max_in_flight)
+                await asyncio.sleep(not_before - now())
+            await writes.finish_all()
+        return int.from_bytes(last[:8])
+
+
+async def _write_chunk(claim: Claim, data: bytes, last_row: bytes, previous: Awaitable[None] | None) -> None:
+    try:
+        await claim.write(data, previous=previous)
+    except Interrupted:
+        if (await claim.refresh()).entry.imported_row < last_row:  # otherwise only the response was lost
+            raise
 
 
 def _bumped(rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int) -> Iterator[tuple[bytes, bytes]]:

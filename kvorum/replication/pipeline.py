@@ -6,12 +6,14 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
 from typing import Final, NoReturn
 
 from kvorum.replication.batches import BATCH_BYTES, BATCH_EVENTS, Batch, Events
 from kvorum.replication.claim import Claim
 from kvorum.replication.etcd import Source
-from kvorum.replication.interfaces import Diverged, cancel
+from kvorum.replication.interfaces import Diverged
+from kvorum.replication.ordered_writes import OrderedWrites
 from kvorum.replication.spool import Spool
 
 BUFFER_BYTES: Final = 16 << 20
@@ -32,9 +34,7 @@ class Pipeline:
         """The last revision that the watch has delivered."""
         self._buffer: deque[Events] = deque()
         self._bytes = 0
-        self._failed_writes = 0
         self._changed = asyncio.Event()
-        self._writes: deque[asyncio.Task[None]] = deque()
 
     async def until(self, condition: Callable[[], object]) -> None:
         """Waits for a condition on the received or written revisions."""
@@ -59,18 +59,16 @@ class Pipeline:
     async def write(self, claim: Claim) -> NoReturn:
         """Empties the buffer into the replica."""
         after = claim.revision
-        try:
+        async with aclosing(OrderedWrites(claim, self._changed.set)) as writes:
             while True:
                 await self.until(lambda: self._buffer)
-                after = await self._drain(claim, after)
-                while self._writes and self._bytes < BATCH_BYTES:
-                    await self._finish_oldest()
+                after = await self._drain(claim, writes, after)
+                while writes and self._bytes < BATCH_BYTES:
+                    await writes.finish_oldest()
                 if self._bytes < BATCH_BYTES:
                     await asyncio.sleep(LINGER_S)
-        finally:
-            await cancel(self._writes)
 
-    async def _drain(self, claim: Claim, after: int) -> int:
+    async def _drain(self, claim: Claim, writes: OrderedWrites, after: int) -> int:
         group: list[Batch] = []
         size = count = 0
         limit = min(BATCH_BYTES, claim.max_bytes)
@@ -78,28 +76,18 @@ class Pipeline:
             events = self._buffer.popleft()
             for batch in events.batches(after, limit):
                 if group and (size + len(batch.data) > limit or count + batch.events > BATCH_EVENTS):
-                    await self._start(claim, group)
+                    await _start(claim, writes, group)
                     group, size, count = [], 0, 0
                 group.append(batch)
                 size, count, after = size + len(batch.data), count + batch.events, batch.last
             self._bytes -= events.size + _RESPONSE_BYTES
             self._changed.set()
         if group:
-            await self._start(claim, group)
+            await _start(claim, writes, group)
         return after
 
-    async def _start(self, claim: Claim, group: list[Batch]) -> None:
-        data = b"".join([batch.data for batch in group])
-        most = max(2, IN_FLIGHT * BATCH_BYTES // max(BATCH_BYTES, len(data)))
-        # A write that is sent while an earlier one awaits its retry would be rejected too.
-        while len(self._writes) >= (most if claim.failed_writes == self._failed_writes else 1):
-            await self._finish_oldest()
-        self._failed_writes = claim.failed_writes
-        previous = self._writes[-1] if self._writes else None
-        self._writes.append(asyncio.create_task(claim.write(data, group[-1].last, previous)))
-        while len(data) > claim.max_bytes and self._writes:  # later writes would overtake its chunks
-            await self._finish_oldest()
 
-    async def _finish_oldest(self) -> None:
-        await self._writes.popleft()
-        self._changed.set()
+async def _start(claim: Claim, writes: OrderedWrites, group: list[Batch]) -> None:
+    data = b"".join([batch.data for batch in group])
+    max_in_flight = max(2, IN_FLIGHT * BATCH_BYTES // max(BATCH_BYTES, len(data)))
+    await writes.start(partial(claim.write, data, group[-1].last), len(data), max_in_flight)

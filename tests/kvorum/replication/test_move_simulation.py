@@ -10,7 +10,7 @@ from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ChangeRequest
-from kvorum.replication import move
+from kvorum.replication import importing, move
 from kvorum.replication.catalog import Keyspaces
 from kvorum.replication.cutover import Cutover, Options
 from kvorum.replication.keyspace import Keyspace
@@ -241,3 +241,33 @@ def test_a_planted_bug_is_detected(monkeypatch, clusters, owner, name, bug, symp
 
     monkeypatch.setattr(owner, name, bug)
     assert any(symptom in failure(seed) for seed in range(100))
+
+
+@pytest.mark.parametrize("fault", [None, "lost response", "duplicate"])
+def test_import_over_a_long_link_overlaps_its_chunks(clusters, monkeypatch, fault):
+    monkeypatch.setattr(importing, "CHUNK_ROWS", 1)
+    monkeypatch.setattr(importing, "CHUNK_S", 0.0005)
+    write, in_flight = importing._write_chunk, [0]
+
+    async def counted(*arguments):
+        in_flight.append(in_flight[-1] + 1)
+        try:
+            await write(*arguments)
+        finally:
+            in_flight.append(in_flight[-1] - 1)
+
+    async def scenario(faults):
+        world = Tenants(clusters, 0)
+        world.is_disturbed = False
+        for number in range(12):
+            world.clients[number % 2].step(world.clients[number % 2].write)
+        mover = Mover(world, world.source, world.targets[0], faults)
+        await mover.move()
+        await world.finish(world.targets[0])
+        return mover.calls
+
+    monkeypatch.setattr(importing, "_write_chunk", counted)
+    steps = [step for step, (_, name, _) in enumerate(simulate(scenario({}))) if name == "Replicate"]
+    assert max(in_flight) > 2
+    for step in steps[:4] if fault else ():
+        simulate(scenario({step: fault}))
