@@ -343,6 +343,10 @@ class Driver:
             self._node.report_snapshot(member, failed=not ok)
             self._work()
 
+    def on_snapshot_too_large(self) -> None:
+        """The disk has no space for the leader's snapshot, so the WAL, which it would replace, gives up its own."""
+        self._retention.on_disk_pressure(True)
+
     def on_snapshot_received(self, message: Message) -> None:
         """Offers a complete, durable snapshot to the core."""
         assert message.snapshot is not None
@@ -377,7 +381,7 @@ class Driver:
         if node.leads:
             self._stalls.tick(node)
         self._send_replies(self._members.late_transfers(node))
-        self._retention.tick()
+        self._retention.tick(one.match for one in node.progress.values() if node.leads)
         self._keep_changes()
         if self._members.is_over:
             self.on_removed()

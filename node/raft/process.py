@@ -137,6 +137,7 @@ class RaftProcess:
             removed=lambda: self._transport.removed,
             standing=lambda: LogPosition(*self.driver.standing),
             on_received=lambda message: self.driver.on_snapshot_received(message),
+            on_disk_full=lambda: self.driver.on_snapshot_too_large(),
             run_in_thread=self._snapshot_thread,
             now=time.monotonic,
             logger=logger,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from typing import Final
 
 from kvorum.node.config import Config
@@ -55,6 +56,8 @@ class Retention:
         self._flushed = 0
         self._flush_requested = 0
         self._trim_again_at = 0.0
+        self._replicated = inf
+        """The last entry that every follower has, apart from those that need a snapshot anyway."""
         self.storage = LogStorage(log, self._offer)
         """The log as the core reads it."""
 
@@ -66,6 +69,7 @@ class Retention:
     def on_disk_pressure(self, is_high: bool) -> None:
         """Under pressure the WAL shrinks to one segment, which gives the store space to rewrite its files."""
         self._log.keeps_spare = not is_high
+        self._replicated = 0  # until the next tick
         self._disk.run(self._log.prepare_segment)
 
     def _limits(self) -> tuple[int, int]:
@@ -99,7 +103,15 @@ class Retention:
                 self._disk.run(log.prepare_segment)
 
     def _excess_index(self) -> int:
-        return min(self._flushed, self._log.excess_index(*self._limits()))
+        return min(self._flushed, self._wanted_index())
+
+    def _wanted_index(self) -> int:
+        """Disk pressure spares the entries that a follower lacks: its disk may have no space for a snapshot either."""
+        log = self._log
+        index = log.excess_index(*self._limits())
+        if log.keeps_spare or log.lacks_space:
+            return index
+        return max(int(min(index, self._replicated)), log.excess_index(RETAINED_BYTES, self._config.max_wals))
 
     def _record_snapshot(self, flushed: int, state: ConfState) -> bool:
         log = self._log
@@ -146,16 +158,17 @@ class Retention:
         """The transfer has succeeded or failed."""
         self._outgoing.end(member, self._now())
 
-    def tick(self) -> None:
-        """Removes unused checkpoints, and segments if disk space is short."""
+    def tick(self, matches: Iterable[int]) -> None:
+        """Removes unused checkpoints, and segments if disk space is short. `matches` are a leader's match indexes."""
         if self._log.lacks_space or not self._log.keeps_spare:
+            self._replicated = min((one for one in matches if one >= self._log.first_index - 1), default=inf)
             self._free_space()
         for path in self._outgoing.expire(self._now()):
             self._disk.run(partial(self._remove, path))
             self._trim()
 
     def _free_space(self) -> None:
-        index = self._log.excess_index(*self._limits())
+        index = self._wanted_index()
         if index > max(self._flushed, self._flush_requested):
             self._flush_requested = index
             self._links.send_control(Process.APPLY, Kind.FLUSH_REQUEST, FLUSH_REQUEST.pack(index))

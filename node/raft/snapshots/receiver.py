@@ -131,9 +131,11 @@ class SnapshotReceiver:
         now: Callable[[], float],
         logger: Logger,
         files: Files | None = None,
+        on_disk_full: Callable[[], None] = lambda: None,
     ) -> None:
         """`removed`: the IDs of removed members. `on_received` gets the SNAP message of a complete, durable snapshot;
         `decide` or `refuse` must follow. `now` is monotonic seconds."""
+        self._on_disk_full = on_disk_full
         self._identity = identity
         self._snap_path = snap_path
         self._removed = removed
@@ -237,6 +239,8 @@ class SnapshotReceiver:
         )
 
         def begun(error: BaseException | None) -> None:
+            if isinstance(error, DiskFull):
+                self._on_disk_full()
             if error is not None:
                 self._fail_with(reception, error)
             elif reception is self._current:

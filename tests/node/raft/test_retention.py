@@ -82,3 +82,27 @@ def test_wal_reuses_its_oldest_segment_when_the_disk_has_no_space_for_another(tm
         before = leader.wal.last_index
         write_segments(group, 8)
         assert (leader.wal.last_index - before, leader.wal.segment_count) == (16, 3)
+
+
+def test_disk_pressure_spares_the_entries_that_a_follower_lacks(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        write_segments(group, 2)
+        group.network.cut = {C}
+        write_segments(group, 2)
+        leader.tell(Kind.DISK_PRESSURE, DISK_PRESSURE.pack(True))
+        group.tick(10)
+        assert 1 < leader.wal.first_index <= group[C].wal.last_index + 1
+        group.network.cut = set()
+        group.tick(20)
+        assert (leader.wal.segment_count, leader.wire.snapshots) == (1, [])
+
+
+def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        group.elect(A)
+        write_segments(group, 4)
+        group[C].tell(Kind.FLUSHED, FLUSHED.pack(group[C].driver.standing[1]))
+        group[C].driver.on_snapshot_too_large()
+        group.tick(2)
+        assert group[C].wal.segment_count == 1
