@@ -69,7 +69,7 @@ class NewMember(NamedTuple):
 
 
 def term_of(file: BackupDatabase) -> int:
-    """The term of the last entry that etcd 3.5 or later applied to its database; otherwise 0."""
+    """The term of the last applied entry; 0 in files from before etcd 3.5 and kvorum 0.8.0."""
     return int.from_bytes(dict(file.rows(b"meta")).get(b"term", b"")[:8])
 
 

@@ -1,7 +1,8 @@
 """Exports the store as an etcd snapshot file (bbolt), which etcd's tools and servers of all versions accept.
 
 It contains keys with their history, leases, users, roles, alarms and the compacted revision. Cluster metadata (members,
-versions, Raft index) is omitted so that a restored cluster does not inherit it.
+versions, Raft index) is omitted so that a restored cluster does not inherit it. A cluster's file has the Raft term,
+where etcd 3.5 keeps it, so that a restored cluster can start above it.
 
 A cluster's file holds each named keyspace in two more buckets, which etcd ignores: its history, and all the rest.
 Another holds the v2 tree.
@@ -71,7 +72,7 @@ def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
 def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:
     """As `write_backup`, into an empty seekable file."""
     if not keyspace_id:
-        write_database(file, buckets(database))
+        write_database(file, buckets(database, database.position.cursor.term))
     elif database.get(row_of(keyspace_id)) == LIVE:
         write_database(file, _etcd_buckets(PrefixedDatabase(database, keyspace_id)))
     else:
@@ -83,9 +84,9 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
     file.write(digest.digest())
 
 
-def buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+def buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """All buckets of a cluster's file, sorted by name."""
-    return iter(merge(_etcd_buckets(database), _own_buckets(database), key=itemgetter(0)))
+    return iter(merge(_etcd_buckets(database, term), _own_buckets(database), key=itemgetter(0)))
 
 
 def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
@@ -105,7 +106,7 @@ def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
         yield V2_BUCKET, ((row[len(V2) :], value) for row, value in database.committed(V2, V2_END))
 
 
-def _etcd_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """The buckets of all etcd versions, sorted by name; etcd's tools expect each to exist."""
     yield b"alarm", sorted((alarm, b"") for _, alarm in database.committed(ALARM_TABLE, ALARM_TABLE_END))
     yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
@@ -114,7 +115,7 @@ def _etcd_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
     yield b"lease", _leases(database)
     yield b"members", ()
     yield b"members_removed", ()
-    yield b"meta", _compaction_marks(database)
+    yield b"meta", [*_compaction_marks(database), *([(b"term", term.to_bytes(8))] if term else [])]
 
 
 def _leases(database: Database) -> Iterator[Row]:

@@ -327,6 +327,7 @@ def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(ori
         with closing(Server(KVORUM, tmp_path / name)) as server:
             assert tool(KVORUM, *arguments, *new_member(server)).returncode == 0
             server.start()
+            save(server.address, tmp_path / f"{name}.db")
             return term(server)
 
     origin.start()
@@ -337,6 +338,7 @@ def test_term_starts_above_the_source_s_after_a_migration_restore_or_salvage(ori
     migrated = term_after("migrated", "migrate", "--from", origin.data_dir)
     assert migrated > before
     assert term_after("restored", "snapshot", "restore", file) > before
+    assert term_after("from-kvorum", "snapshot", "restore", tmp_path / "migrated.db") > migrated
     assert term_after("salvaged", "snapshot", "restore", tmp_path / "migrated" / "data") > migrated
 
 
