@@ -23,9 +23,10 @@ from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.session import Session, access, connect, failed, raw
-from kvorum.ctl.settings import Tls, user_from
+from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, user_from
 from kvorum.ctl.subcommands.mirror_leases import PAUSE_S, MirrorLeases, for_each, patiently
 from kvorum.ctl.subcommands.scratch import on_first_signal
+from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 
 TXN_BYTES: Final = 1024 * 1024
@@ -461,7 +462,12 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
         connect(AsyncClient, session.access) as source,
         connect(AsyncClient, access((destination,), tls, user, session.timeout_s, session.limits) | keyspace) as there,
     ):
-        for client in (source, there):
+        for client, prefix in ((source, ""), (there, "dest-")):
+            if problem := await _connection_problem(client, session.login_timeout_s or None):
+                text = f"{'destination' if prefix else 'source'}: {problem}"
+                if how.once:
+                    raise CommandFailed(text, EXIT_NO_LOGIN, tls_hint(problem, prefix))
+                print(f"Waiting for the {text}. {tls_hint(problem, prefix)}".rstrip(), file=sys.stderr, flush=True)
             await session.log_in(client)
         print(_OMITTED + ("" if how.leases else _NO_LEASES), file=sys.stderr, flush=True)
         mirror = Mirror(source, there, how)
@@ -488,6 +494,16 @@ async def _make(session: Session, destination: str, how: MirrorOptions) -> int:
             raise CommandFailed("\n".join(lines))
         session.write(f"The mirror is the same as the source at revision {mirror.revision}\n")
         return 0
+
+
+async def _connection_problem(client: AsyncClient, timeout_s: float | None) -> str:
+    """Why no member can be reached. The mirror's own calls have no timeout, and would wait in silence."""
+    try:
+        await client.call(api.RANGE, RangeRequest(key=PLACES, serializable=True), timeout=timeout_s)
+    except EtcdError as error:  # any other error is temporary, or is reported by the mirror's own calls
+        if isinstance(error, Unavailable) and not error.endpoint:
+            return error.message
+    return ""
 
 
 async def _tell(mirror: Mirror, session: Session) -> None:

@@ -26,6 +26,8 @@ def names():
         ("--endpoints={tls} keyspace move a --to={plain}", "pass --cacert"),
         ("--endpoints={plain} --keyspace=b replica follow --source={tls}", "pass --source-cacert"),
         ("--endpoints={plain} migrate --into=v2 --source={tls}", "pass --source-cacert"),
+        ("--endpoints={plain} make-mirror --once {tls}", "pass --dest-cacert"),
+        ("--endpoints={tls} make-mirror --once {plain}", "pass --cacert"),
         ("--endpoints={tls} snapshot save {ca}.db", "pass --cacert"),
     ],
 )
