@@ -42,6 +42,10 @@ LEASES_PER_WRITE: Final = 10_000
 GUARD_S: Final = 0.5
 
 UNFINISHED: Final = "Run `replica cutover` again to finish, or `replica abort` to return to the source"
+_NO_PEER_PORT: Final = (
+    "Cannot check the peer port of every etcd member, so a member may still serve at another client URL: "
+    "stop etcd with SIGKILL, or wait until its processes have exited"
+)
 _WRITTEN: Final = "the source has accepted a write during the freeze"
 
 
@@ -90,6 +94,9 @@ class Cutover:
             self._host.log(frozen_notice(self._options.abort_command))
             raise ReplicationError(f"a cutover is in progress. {UNFINISHED}")
         source = await open_source(self._connection)
+        if entry.attempt.phase == Attempt.ABORTED and source.is_frozen(await source.describe(), entry.attempt):
+            self._host.log(frozen_notice(self._options.abort_command))
+            raise ReplicationError("the abort of the last cutover has not reached the source")
         pair = await check_pair(source, self._target, self._host, thorough=True)
         await self._check_source(source, pair)
         return pair
@@ -136,6 +143,8 @@ class Cutover:
             endpoints = await source.member_endpoints()
             await source.read_quotas(endpoints, self._host.log)
             self._peers = await source.peer_endpoints(endpoints)
+            if len(self._peers) < len(endpoints):
+                self._host.log(_NO_PEER_PORT)
             return endpoints
         if self._options.stop_is_required:
             raise ReplicationError("--stop-source is only for etcd: the cutover retires a kvorum source")
@@ -154,7 +163,9 @@ class Cutover:
                 if auth_version(now.users) != auth_version(replica.users):
                     raise ReplicationError(USERS_CHANGED)
         elif entry.attempt.phase == Attempt.ABORTED and is_source_of(await source.position(), entry.attempt):
+            self._may_be_frozen = True
             await source.thaw(entry.attempt)  # the next attempt overwrites the only record of this one
+            self._may_be_frozen = False
         pair = await check_pair(source, self._target, self._host)
         if pair.replica.entry.attempt.id != entry.attempt.id:
             raise already_running(pair.replica.entry)
@@ -287,6 +298,8 @@ class Cutover:
             else:
                 if change := _change(source, now, replica):
                     await self._reject_seal(source, attempt, change)
+                if self._options.leftovers is not None:  # a freeze stops neither etcd's v2 writes nor new keyspaces
+                    await self._options.leftovers.check(source, now, replica)
 
     async def _reject_seal(self, source: Source, attempt: Attempt, change: str) -> NoReturn:
         """Closes the attempt, so that no rerun promotes it once the source has stopped."""

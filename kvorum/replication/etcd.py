@@ -211,15 +211,15 @@ class Etcd:
         return list(found.values())
 
     async def peer_endpoints(self, endpoints: Sequence[str]) -> list[str]:
-        """The peer ports that are open on the hosts of these endpoints. On another host, such as `localhost`, a port
-        may belong to another program."""
-        hosts, peers = set(map(_host, endpoints)), []
+        """One open peer port of each member that has one on the hosts of these endpoints. On another host, such as
+        `localhost`, a port may belong to another program."""
+        hosts, peers = set(map(_host, endpoints)), {}
         for member in (await self._members()).members:
             for url in member.peerURLs:
                 with suppress(ValueError):  # not an address that can be checked from here
                     if _host(url) in hosts:
-                        peers.append(url)
-        return await listening(self._connection, peers)
+                        peers[url] = member.ID
+        return list({peers[url]: url for url in await listening(self._connection, list(peers))}.values())
 
     async def read_quotas(self, endpoints: Sequence[str], log: Callable[[str], None]) -> None:
         """Learns the members' quotas, and raises unless each has enough of it free."""

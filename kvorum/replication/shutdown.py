@@ -19,6 +19,8 @@ from kvorum.replication.interfaces import RETRY_S, Connection, ReplicationError,
 
 DRAIN_S: Final = 8.0
 """The wait for a member to which no stream could be opened. etcd drains for 5 s plus two election timeouts."""
+GRACEFUL_S: Final = 1.0
+"""A stream that outlives its port by this long shows a graceful shutdown."""
 OPEN_TIMEOUT_S: Final = 5.0
 STOP_TIMEOUT_S: Final = 60.0
 """How long the members may take after the operator's confirmation."""
@@ -85,15 +87,18 @@ class Shutdown:
 
     async def stopped(self) -> None:
         """Waits until no member can serve a client, or raises ReplicationError."""
-        deadline = self._now() + STOP_TIMEOUT_S
-        while activity := await self._activity():
+        deadline, closed_at, is_graceful = self._now() + STOP_TIMEOUT_S, inf, False
+        while True:
+            if ports := await listening(self._connection, [*self._endpoints, *self._peers]):
+                activity = f"accepts connections at {', '.join(ports)}"
+            elif streams := [endpoint for endpoint, until in self._serves_until.items() if until > self._now()]:
+                activity = f"serves open streams at {', '.join(streams)}"
+                closed_at = min(closed_at, self._now())
+                is_graceful |= inf in self._serves_until.values() and self._now() > closed_at + GRACEFUL_S
+            else:
+                break
             if self._now() > deadline:
                 raise ReplicationError(f"etcd still {activity}")
             await asyncio.sleep(STOP_POLL_S)
-
-    async def _activity(self) -> str:
-        if ports := await listening(self._connection, [*self._endpoints, *self._peers]):
-            return f"accepts connections at {', '.join(ports)}"
-        if streams := [endpoint for endpoint, until in self._serves_until.items() if until > self._now()]:
-            return f"serves open streams at {', '.join(streams)}"
-        return ""
+        if is_graceful and len(self._peers) < len(self._endpoints):
+            await asyncio.sleep(DRAIN_S)  # a second listener, usually on localhost, drains only now

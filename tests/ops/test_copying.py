@@ -206,3 +206,20 @@ def test_migrations_from_etcd_carry_v3_data_and_name_v2_data(tmp_path):
             assert "v2 keys are not migrated" in done.stderr and "v2 users" in done.stderr
             server.start()
             assert contents(server) == DEFAULT
+
+
+def test_cutover_of_a_named_keyspace_carries_its_data_and_names_changed_settings(source, tmp_path):
+    with restored(source[1], tmp_path) as (old, _), running(Kind.KVORUM, FLAGS) as new:
+        activate(old)
+        flags = f"--keyspace=alpha --source={old.address} --source-keyspace=alpha"
+        follow = [tool("kvorumctl"), f"--endpoints={new.address}", "replica", "follow", *flags.split()]
+        log = tmp_path / "follow.log"
+        with log.open("wb") as file, subprocess.Popen(follow, stderr=file) as follower:
+            try:
+                wait_until(lambda: "Verified" in log.read_text(), "the seed")
+            finally:
+                follower.terminate()
+        assert "quota" not in ctl(new, f"replica cutover {flags} --dry-run")
+        ctl(old, f"keyspace update alpha --quota={2 * QUOTA}")
+        assert "The quota or auto-compaction" in ctl(new, f"replica cutover {flags} --freeze-timeout=30s")
+        assert contents(new) == NAMED

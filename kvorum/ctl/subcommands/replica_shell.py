@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from kvorum.ctl.settings import variable
 from kvorum.ctl.subcommands.operator import Run, log
 from kvorum.replication.interfaces import ReplicationError
 
@@ -65,8 +66,9 @@ async def run_stop_command(command: str, endpoints: Sequence[str]) -> None:
 def command_line(run: Run, *words: str) -> str:
     """A kvorumctl command with this run's connection flags. It prompts for the passwords, which are left out."""
     given, flags = run.given, []
-    for name in given.flags:
-        if name in given.changed and _CONNECTION_FLAG.fullmatch(name):
+    for name, flag in given.flags.items():
+        conflicts = os.environ.get(variable(flag, "ETCDCTL_"))  # a flag cannot override this variable
+        if name in given.changed and _CONNECTION_FLAG.fullmatch(name) and not conflicts:
             value = given[name]
             if isinstance(value, bool):
                 value = str(value).lower()

@@ -6,6 +6,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.pb.operator_pb2 import Attempt
+from kvorum.replication.cutover import Cutover
 from kvorum.replication.interfaces import Interrupted, ReplicationError
 from tests.kvorum.replication.test_commands import quiet_world, simulated
 from tests.kvorum.replication.world import Etcd, Process, ended
@@ -70,6 +71,35 @@ async def test_promotion_waits_for_the_peer_port_while_another_listener_drains()
     on_stop(process, terminate)
     await process.cutover()
     assert world.replica.active and not world.violations
+
+
+@simulated
+async def test_promotion_waits_for_a_second_listener_if_the_peer_port_is_unreachable():
+    world = quiet_world(Etcd)
+    world.source.closed_ports = {"member:2380"}
+    process = Process(world)
+
+    def terminate():
+        world.source.closed_ports.add("member")
+        after(7, world.source, "serves_streams", False)
+        after(14, world.source, "running", False)
+
+    on_stop(process, terminate)
+    await process.cutover()
+    assert world.replica.active and not world.violations
+
+
+@pytest.mark.parametrize("closed_ports", [set(), {"member:2380"}])
+@simulated
+async def test_unreachable_peer_port_is_logged_and_does_not_delay_a_kill(closed_ports):
+    world = quiet_world(Etcd)
+    world.source.closed_ports = closed_ports
+    process = Process(world)
+    mover = process.mover()
+    await mover.dry_run()
+    assert any("peer port" in line for line in process.log) == bool(closed_ports)
+    await mover.run()
+    assert mover.pause_s < 0.5
 
 
 @simulated
@@ -172,3 +202,25 @@ async def test_signal_at_the_prompt_prints_the_abort_command():
     process.task.cancel()
     await ended(process.task)
     assert "frozen" in process.log[-1] and "kvorumctl replica abort" in process.log[-1]
+
+
+@simulated
+async def test_freeze_that_an_abort_could_not_end_is_named_by_the_dry_run_and_a_failed_rerun():
+    world = quiet_world(Etcd)
+    (await sealed(world)).crash()
+    world.source.running = False
+    await ended(Process(world).abort())
+    world.source.running = True
+    assert world.replica.entry.attempt.phase == Attempt.ABORTED and not world.source.writable
+
+    def unavailable(request):
+        if request.action == request.DEACTIVATE:
+            raise Interrupted("timed out")
+        return alarm(request)
+
+    alarm, world.source.Alarm = world.source.Alarm, unavailable
+    for command in (Cutover.dry_run, Cutover.run):
+        process = Process(world)
+        with pytest.raises(ReplicationError):
+            await command(process.mover())
+        assert "kvorumctl replica abort" in "".join(process.log)

@@ -8,6 +8,7 @@ from kvorum.replication.cutover import Cutover, Options
 from kvorum.replication.interfaces import ReplicationError
 from kvorum.replication.leftovers import Leftovers, stranded_keyspaces
 from tests.kvorum.replication.test_commands import before_freeze, quiet_world, simulated, writes
+from tests.kvorum.replication.test_etcd_freeze import sealed
 from tests.kvorum.replication.world import Etcd, Kvorum, Process
 
 
@@ -104,6 +105,18 @@ async def test_v2_key_written_just_before_the_freeze_aborts_the_cutover():
     with pytest.raises(ReplicationError, match="--leave-behind"):
         await mover(world, consent=False, summary=summary)[1].run()
     assert world.source.active
+
+
+@simulated
+async def test_rerun_of_a_sealed_cutover_needs_consent_for_v2_keys_written_since():
+    world = quiet_world(Etcd)
+    (await sealed(world)).crash()
+    process, cutover = mover(world, consent=False, listing=1)
+    with pytest.raises(ReplicationError, match="--leave-behind"):
+        await cutover.run()
+    assert "v2 keys under 1" in process.log[0] and "replica abort" in process.log[-1] and world.source.running
+    await mover(world, consent=True, listing=1)[1].run()
+    assert world.replica.active
 
 
 @simulated

@@ -1,8 +1,13 @@
-"""The check of --stop-source before a cutover."""
+"""The check of --stop-source before a cutover, and the abort command that it prints."""
+
+import shlex
 
 import pytest
 
-from kvorum.ctl.subcommands.replica_shell import stop_command_problem
+from kvorum.cli.commands import call
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.session import Session
+from kvorum.ctl.subcommands.replica_shell import command_line, stop_command_problem
 
 
 @pytest.mark.parametrize(
@@ -31,3 +36,11 @@ def test_stop_command_is_checked_without_running_it(tmp_path, monkeypatch, comma
     found = stop_command_problem(command)
     assert problem in found and bool(found) == bool(problem)
     assert not (tmp_path / "ran").exists()
+
+
+def test_printed_abort_command_is_valid_beside_etcdctl_variables(monkeypatch):
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "new:2379")
+    session = Session(call(ROOT, ["replica", "cutover", "--source=old:2379"]))
+    _, *arguments = shlex.split(command_line(session, "replica", "abort"))
+    given = Session(call(ROOT, arguments)).given
+    assert (*given["endpoints"], *given["source"]) == ("new:2379", "old:2379")
