@@ -37,8 +37,10 @@ def stop_command_problem(command: str) -> str:
         program = next((word for word in words if not re.match(r"(?!PATH=)\w+=[^$`]*$", word)), None)
         if program is None:
             return "--stop-source names no program"
-        if not _PLAIN_WORD.fullmatch(program) or next(words, "").startswith("("):
-            return ""  # an expansion, a subshell or a function, which only the shell can resolve
+        if not _PLAIN_WORD.fullmatch(program) or next(words, "").startswith(
+            ("(", "<", ">") if program.isdigit() else "("
+        ):
+            return ""  # an expansion, a redirection, a subshell or a function, which only the shell can resolve
     except ValueError:
         return ""  # quoting that shlex does not know
     if "/" in program:

@@ -18,6 +18,7 @@ from kvorum.ctl.subcommands.replica_shell import command_line, stop_command_prob
         ("HOST=a './stop' now", ""),
         ("for host in a b; do ssh $host true; done", ""),
         ("$HOME/stop", ""),
+        ("2>errors true", ""),
         ("(cd /; true)", ""),
         ("halt() { true; }; halt", ""),
         ("PATH=/opt/bin stop-etcd", ""),
