@@ -84,12 +84,12 @@ class Importer(NamedTuple):
         return await self._fill_or_delete(await self._stage(old), file, ChangeRequest.REPLACE, replaces=old.id)
 
     def _log_omissions(self, file: SnapshotFile) -> None:
-        if file.has_named_keyspaces and file.settings is None:
+        if file.has_named_keyspaces and file.entry is None:
             self.host.log(
                 f"The snapshot also holds named keyspaces ({file.listed_keyspaces}); "
                 "only its default keyspace is imported"
             )
-        if file.has_v2_tree and file.settings is None:
+        if file.has_v2_tree and file.entry is None:
             self.host.log("The snapshot also holds v2 keys, which are not imported")
 
     async def _stage(self, old: CatalogEntry) -> Description:

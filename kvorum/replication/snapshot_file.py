@@ -14,7 +14,7 @@ from kvorum.node.backup.page import Damaged
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import Settings, Users
+from kvorum.pb.operator_pb2 import CatalogEntry, Users
 from kvorum.pb.rpc_pb2 import LeaseGrantRequest
 from kvorum.replication.interfaces import ReplicationError
 
@@ -37,7 +37,7 @@ def reading(name: str) -> Iterator[None]:
 class SnapshotFile:
     """Everything but the history is read at once. Use it within `reading`.
 
-    `keyspace` selects a named keyspace of a cluster's file instead of the default one. It has `settings`.
+    `keyspace` selects a named keyspace of a cluster's file instead of the default one. It has an `entry`.
     """
 
     def __init__(self, descriptor: int, keyspace: str | None = None) -> None:
@@ -49,12 +49,12 @@ class SnapshotFile:
         self.has_named_keyspaces = bool(entries)
         self.has_v2_tree = V2_BUCKET in whole.buckets
         self.size_bytes = whole.size_bytes
-        self.settings: Settings | None = None
+        self.entry: CatalogEntry | None = None
         file: Buckets = whole
         if keyspace is not None:
             if (entry := next((one for one in entries if one.name == keyspace), None)) is None:
                 raise ReplicationError(f'the snapshot has no keyspace "{keyspace}"; it has {self.listed_keyspaces}')
-            file, self.settings = KeyspaceBuckets(whole, entry.id), entry.settings
+            file, self.entry = KeyspaceBuckets(whole, entry.id), entry
             self.size_bytes = sum(len(row) + len(kv) for row, kv in file.rows(b"key"))
         self._part = file
         state, marks = dict(file.rows(b"auth")), dict(file.rows(b"meta"))

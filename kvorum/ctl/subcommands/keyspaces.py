@@ -18,7 +18,7 @@ from kvorum.durations import format_duration
 from kvorum.node.backup import checksum
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.replication.catalog import Keyspaces
+from kvorum.replication.catalog import SERVING, Keyspaces
 from kvorum.replication.keyspace import state_name
 from kvorum.replication.move import Move
 from kvorum.replication.snapshot_file import SnapshotFile, reading
@@ -140,6 +140,9 @@ def _snapshot(run: Run) -> Iterator[SnapshotFile]:
         if not run.given["skip-hash-check"]:
             with ProgressBar("checking", os.fstat(opened.fileno()).st_size) as progress:
                 checksum.check(opened.fileno(), progress.advance)
+        if file.entry is not None and file.entry.state not in SERVING:
+            state = state_name(file.entry)
+            run.host.log(f'Warning: the file has keyspace {wanted} in the state "{state}": its data may be outdated.')
         yield file
 
 
@@ -152,8 +155,8 @@ async def import_(run: Run) -> None:
     if bump >= MAX_BUMP:
         raise CommandFailed(f"--bump-revision must be below {MAX_BUMP}", EXIT_BAD_ARGUMENTS)
     with _snapshot(run) as file:
-        if file.settings is not None:
-            settings = run.settings(file.settings)
+        if file.entry is not None:
+            settings = run.settings(file.entry.settings)
         await importer.prepare(file.size_bytes, as_replica=False)
         done = await importer.load(file, settings, run.host.new_id(), as_replica=False, bump_revision=bump)
     if not bump:

@@ -14,7 +14,8 @@ from kvorum import AuthError, Compacted, EtcdError, NoSpace, PermissionDenied
 from kvorum.client import api
 from kvorum.keyspaces import path_prefix
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.pb.operator_pb2 import Attempt, ChangeRequest
+from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest
+from kvorum.replication.catalog import CREATE
 from kvorum.replication.keyspace import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.keyspaces import create_keyspace
@@ -255,6 +256,11 @@ def backup(clusters, tmp_path_factory):
         db.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=700))
         for key in "abc":
             db.put(key, "old", lease=7)
+    with west.client(**ROOT) as db:
+        db.call(CREATE, CreateRequest(name="partial", nonce=1, importing=True))
+        stale = db.call(CREATE, CreateRequest(name="stale", nonce=2, lineage=1)).entry
+        change = api.Method(path_prefix(stale.id, 0) + CHANGE.path, CHANGE.request, CHANGE.reply)
+        db.call(change, ChangeRequest(action="RETIRE", id=stale.id, version=stale.version))
     path = tmp_path_factory.mktemp("backup") / "cluster.db"
     ctl(west, f"snapshot save {path}")
     return path
@@ -280,6 +286,15 @@ def test_restore_replaces_the_data_keeps_the_settings_and_fails_watches(clusters
     (found,) = copies(east, "restored")
     assert (found["quota_bytes"], found["retention_seconds"], found["epoch"]) == (5_000_000, 3600, 2)
     assert logged_requests(east, "restored") == [("restore", "root")]
+
+
+def test_restore_rejects_an_unfinished_copy_and_warns_of_an_inactive_one(clusters, backup):
+    east, _ = clusters
+    ctl(east, "keyspace create intact")
+    line = f"keyspace restore intact {backup}"
+    assert 'no keyspace "partial"' in ctl(east, f"{line} --from-keyspace=partial --yes", 1)
+    assert 'state "retired"' in ctl(east, f"{line} --from-keyspace=stale", 1, "no\n")
+    assert [one["epoch"] for one in copies(east, "intact")] == [1]
 
 
 def test_import_bumps_the_revision_or_warns(clusters, backup):
