@@ -53,7 +53,7 @@ class Op(IntEnum):
     V2_WRITE = 46  # see `v2.py`
     V2_OVERWRITE = 47  # a V2_WRITE that NOSPACE rejects only if it grows its node
     KEYSPACE_STAGE = 48  # body: a CreateRequest with `replaces`
-    KEYSPACE_REPLACE = 49  # body: a ChangeRequest with that action
+    KEYSPACE_REPLACE = 49  # body: an ADDRESS, then a ChangeRequest with that action
     # served by apply, never logged
     RANGE = 64
     RANGE_STREAM = 65

@@ -9,8 +9,10 @@ import pytest
 
 from kvorum import Client, errors
 from kvorum.client import api
-from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, DescribeRequest
+from kvorum.keyspaces import ANY_EPOCH, path_prefix
+from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
+from kvorum.replication.catalog import CREATE
 from kvorum.replication.keyspace import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool
@@ -133,3 +135,16 @@ def test_nothing_is_lost_and_new_operations_wait_for_the_last_member(cluster, tl
                 assert frozen.json["node"]["value"] == "old release"
                 states.add((direct.hash_keys(revision=end), frozen.index))
         assert len(states) == 1
+
+    # A member that is rolled back in the middle of a restore must stop, instead of keeping the replaced copy.
+    with connect(last.address) as db:
+        old = db.call(CREATE, CreateRequest(name="gamma", nonce=1, lineage=1)).entry
+        staged = db.call(CREATE, CreateRequest(name="gamma", nonce=2, importing=True, replaces=old.id)).entry
+    last.stop()
+    replace = api.Method(path_prefix(staged.id, ANY_EPOCH) + CHANGE.path, CHANGE.request, CHANGE.reply)
+    with connect(first.address) as db:
+        db.get("k")  # waits for a leader
+        db.call(replace, ChangeRequest(action="REPLACE", id=staged.id, version=1, revision=1, replaces=old.id))
+    install(last, tmp_path / WITH_V2)
+    last.launch()
+    wait_until(lambda: last.logged("(op 49, "), "the earlier release to stop", TIMEOUT_S)

@@ -47,6 +47,7 @@ PAGE_ENTRIES: Final = 250
 
 _ADDRESS_BYTES: Final = ADDRESS.size
 _KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
+_KNOWN_OPS: Final = frozenset(Op)
 _ACTIVATING: Final = (ChangeRequest.PROMOTE, ChangeRequest.FORCE, ChangeRequest.FINISH_IMPORT)
 _GROWS_USERS: Final = frozenset(
     USER_CHANGES[op]
@@ -108,6 +109,7 @@ class NamedKeyspace(KeyspaceMachine):
         """Executes a logged request. Raises ApiError."""
         handler = self._handlers.get(op)
         if handler is None:
+            assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
             raise ApiError(errors.NOT_IN_KEYSPACE)
         self.writes += 1
         checked = self._checked()
@@ -227,6 +229,10 @@ class NamedKeyspaces:
         self.touched[keyspace] = self._dirty[keyspace] = None
         self.uncommitted_requests += 1
         return keyspace.execute(user[_ADDRESS_BYTES:], op, body)
+
+    def replace(self, body: bytes) -> bytes:
+        """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
+        return self.execute(body[:_ADDRESS_BYTES] + OWN, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
 
     def create(self, body: bytes, is_staged: bool = False) -> bytes:
         """CreateRequest to Description. A copy that `is_staged` is imported beside the one that it will replace."""

@@ -148,7 +148,7 @@ class StateMachine(KeyspaceMachine):
                 Op.RETIRE_ALL: self._retire_all,
                 Op.KEYSPACE_CREATE: self.named.create,
                 Op.KEYSPACE_STAGE: partial(self.named.create, is_staged=True),
-                Op.KEYSPACE_REPLACE: self.replica.change,  # rejects the action
+                Op.KEYSPACE_REPLACE: self.named.replace,
                 Op.V2_WRITE: self._v2_write,
                 Op.V2_OVERWRITE: partial(self._v2_write, may_overwrite=True),
             }

@@ -70,7 +70,7 @@ class Scope:
         self.is_operator = epoch == keyspaces.ANY_EPOCH
         self.was_used = True
         self._shared = shared
-        calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
+        calls = self._calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
         self._tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
         owners = _OperatorTokens() if self.is_operator else self._tokens
         self.member = replace(shared.member, calls=calls, tokens=owners, knows_certificates=False, streams={}, seen={})
@@ -123,7 +123,7 @@ class Scope:
             case "Maintenance", _:
                 return maintenance.unary(member, shared.states, in_keyspace=True)[method]
             case "Operator", _:
-                return operator.unary(member)[method]
+                return operator.unary(member, self._calls.propose_replace)[method]
         return self._locks.unary()[method]
 
     @cached_property

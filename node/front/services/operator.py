@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -16,18 +17,18 @@ from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
 
-def _logged_op(op: Op, message: bytes) -> Op:
-    """The requests of a restore have operations of their own, because earlier releases would ignore their fields."""
-    if op == Op.KEYSPACE_CREATE and CreateRequest.FromString(message).replaces:
-        return Op.KEYSPACE_STAGE
-    if op == Op.CATALOG_CHANGE and ChangeRequest.FromString(message).action == ChangeRequest.REPLACE:
-        return Op.KEYSPACE_REPLACE
-    return op
-
-
-def unary(member: Member) -> dict[str, GuardedHandler]:
-    """The unary methods of kvorum.Operator by path."""
+def unary(member: Member, replace: Callable[[Sink, int, bytes], None] | None = None) -> dict[str, GuardedHandler]:
+    """The unary methods of kvorum.Operator by path. In a named keyspace, `replace` proposes a REPLACE."""
     calls = member.calls
+
+    def propose(op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+        # The requests of a restore have operations of their own, because earlier releases would ignore their fields.
+        if op == Op.KEYSPACE_CREATE and CreateRequest.FromString(message).replaces:
+            calls.propose(sink, token, Op.KEYSPACE_STAGE, message, caller.user)
+        elif replace and op == Op.CATALOG_CHANGE and ChangeRequest.FromString(message).action == ChangeRequest.REPLACE:
+            replace(sink, token, message)
+        else:
+            calls.propose(sink, token, op, message, caller.user)
 
     def handle(message_type: Any, op: Op, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         def read(barrier: bytes | Status = b"") -> None:
@@ -41,7 +42,7 @@ def unary(member: Member) -> dict[str, GuardedHandler]:
         elif too_large(member.limits, message):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         elif op < Op.RANGE:
-            calls.propose(sink, token, _logged_op(op, message), message, caller.user)
+            propose(op, sink, token, caller, message)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
             calls.leader_reads.ask(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:

@@ -11,6 +11,7 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.keyspaces import metrics
 from kvorum.node.apply.machine import named
+from kvorum.node.apply.machine.state_machine import BrokenInvariant
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import buckets, write_store
@@ -341,8 +342,16 @@ def test_empty_keyspace_uses_none_of_its_quota(member):
 
 
 def logged(member, op, address, request):
-    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(op, request.SerializeToString(), OWN, address)])
+    """The address is part of the body."""
+    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(op, address + request.SerializeToString(), OWN)])
     return member._response(member.shell.entries(normal(batch, term=member.term)))
+
+
+def test_unknown_operation_in_a_keyspace_stops_the_member(member):
+    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(63, b"", OWN, member.create("a"))])
+    member.machine.load(member.shell.entries(normal(batch, term=member.term)).data)
+    with pytest.raises(BrokenInvariant, match="does not know the operation"):
+        member.machine.step()
 
 
 def test_replacement_is_one_step_that_needs_its_own_operations_and_an_active_keyspace(member):
@@ -362,7 +371,8 @@ def test_replacement_is_one_step_that_needs_its_own_operations_and_an_active_key
 
     with pytest.raises(ApiError, match="unknown action"):
         member.change(new, "REPLACE", replaces=before.entry.id)
-    assert "unknown action" in replace(b"").message
+    with pytest.raises(ApiError, match="unknown action"):
+        member.write(b"", ChangeRequest(action="REPLACE"))
     assert "incomplete" in replace(revision=3).message
     assert "during the restore" in replace(replaces=member.describe(other).entry.id).message
     assert "active" in replace(old[:8] + bytes(8), id=before.entry.id).message
