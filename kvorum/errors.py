@@ -147,8 +147,6 @@ DOWNGRADE_IN_PROCESS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: clus
 NO_INFLIGHT_DOWNGRADE: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
 CANCELED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "etcdserver: context deadline exceeded")
-NEVER_PROPOSED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-"""No leader was known for the whole request timeout (P11). The Go client retries even a write on this code."""
 
 # kvorum's own errors.
 IS_REPLICA: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is a replica")

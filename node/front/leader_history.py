@@ -8,6 +8,7 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import Status
+from kvorum.node.links.requests import NEVER_PROPOSED
 
 LEADERLESS_CHECKS: Final = 3
 """Consecutive checks without a leader after which `hasleader` streams are closed (WP11)."""
@@ -46,7 +47,7 @@ class LeaderHistory:
     def why_late(self, sent_at: float) -> Status:
         """The error for a proposal sent at `sent_at` that has timed out (P11, P12)."""
         if not self.leader and self._lost_at <= sent_at:
-            return errors.NEVER_PROPOSED
+            return NEVER_PROPOSED
         if self._elected_at - 2 * self._election_timeout_s < sent_at < self._elected_at:
             return errors.TIMEOUT_DUE_TO_LEADER_FAIL
         if self.leader and self.connected_since is not None and not self._is_connected(sent_at):

@@ -165,6 +165,9 @@ ACCESS: Final = struct.Struct("<?B")
 
 ACTIVE: Final = 0
 DELETED: Final = 255
+NEVER_PROPOSED: Final = errors.Status(errors.Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+"""Raft's rejection after a request timeout without a leader (P11). The Go client retries even a write on it."""
+
 REJECTIONS: Final = {
     1: errors.IS_REPLICA,
     2: errors.IS_FROZEN,

@@ -8,7 +8,7 @@ from typing import Final
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, RECORD, Op, batches, is_urgent
+from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, batches, is_urgent
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NOBODY, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
@@ -64,7 +64,7 @@ class Proposer:
     def reject_expired(self) -> None:
         """Fails the fronts' requests that have waited for a leader until the request timeout (P11)."""
         expired = self._held.take_expired(self._now())
-        self._refuse([batch for batch in expired if batch.sender != Process.APPLY], errors.NEVER_PROPOSED)
+        self._refuse([batch for batch in expired if batch.sender != Process.APPLY], NEVER_PROPOSED)
 
     def must_retry(self, node: RawNode) -> bool:
         """Whether queued proposals can proceed now."""

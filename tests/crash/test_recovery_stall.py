@@ -2,8 +2,6 @@
 
 import os
 import signal
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,15 +14,10 @@ from loadtest.harness.launcher import Server, wait_until
 from tests.calls import OK, Api
 from tests.servers import start_kvorum
 
-VALUE = bytes(1 << 20)
-PUTS = 100
-"""More than a front lets wait: 64 MiB."""
-
-REFUSALS = (
-    errors.REQUEST_TOO_MANY_REQUESTS,
-    # as many may have come in part at once, when the client is fast: they are on one connection
-    Status(errors.Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection"),
-)
+VALUE = bytes(16_000)
+"""Larger requests are slowed by flow control instead."""
+PUTS = 6_400
+"""More than a front lets wait: 64 MiB, or 4,190 of these."""
 
 
 def process_named(server: Server, name: str) -> int:
@@ -35,34 +28,22 @@ def process_named(server: Server, name: str) -> int:
 @pytest.mark.parametrize("name", ["kvorum-apply", "kvorum-raft"])
 def test_what_waits_is_bounded_and_everything_accepted_is_answered(name: str) -> None:
     """Invariant 8. Nothing of it is silent for long enough to be ended."""
-    with start_kvorum() as server, Api(server.address) as api, ThreadPoolExecutor(PUTS) as pool:
+    with start_kvorum() as server, Api(server.address) as api:
         stalled = process_named(server, name)
-        answers: list[tuple[bytes, Status]] = []
-        lock = threading.Lock()
-
-        def put(number: int) -> None:
-            key = b"k%03d" % number
-            status = api.status(PutRequest(key=key, value=VALUE))
-            with lock:
-                answers.append((key, status))
-
-        def answered(*statuses: Status) -> list[bytes]:
-            with lock:
-                return sorted(key for key, status in answers if status in statuses)
-
+        api(RangeRequest(key=b"k"))
         os.kill(stalled, signal.SIGSTOP)
         try:
-            calls = [pool.submit(put, number) for number in range(PUTS)]
-            wait_until(lambda: len(answered(*REFUSALS)) >= PUTS // 4, "calls to be refused")
-            assert not answered(OK)
+            calls = {b"k%04d" % n: api.begin(PutRequest(key=b"k%04d" % n, value=VALUE)) for n in range(PUTS)}
+            wait_until(lambda: sum(call.done for call in calls.values()) >= PUTS // 4, "calls to be rejected")
+            assert all(isinstance(call.outcome(), Status) for call in calls.values() if call.done)
         finally:
             os.kill(stalled, signal.SIGCONT)
-        for call in calls:
-            call.result(30)
-        assert not [status for _, status in answers if status not in (OK, errors.TIMEOUT, *REFUSALS)]
-        accepted = answered(OK, errors.TIMEOUT)  # a slow machine needs more than a call's time to send all this
-        assert 60 <= len(accepted) <= 75
-        stored = [kv.key for kv in api(RangeRequest(key=b"k", range_end=b"l", keys_only=True)).kvs]
-        assert set(answered(OK)) <= set(stored) <= set(accepted)
+        statuses = {key: found if isinstance(found := call.outcome(), Status) else OK for key, call in calls.items()}
+        assert set(statuses.values()) <= {OK, errors.TIMEOUT, errors.REQUEST_TOO_MANY_REQUESTS}
+        # A slow machine needs more than a call's time to send all this.
+        accepted = {key for key, status in statuses.items() if status in (OK, errors.TIMEOUT)}
+        assert 0.6 * PUTS <= len(accepted) <= 0.75 * PUTS
+        stored = {kv.key for kv in api(RangeRequest(key=b"k", range_end=b"l", keys_only=True)).kvs}
+        assert {key for key, status in statuses.items() if status == OK} <= stored <= accepted
         assert api.status(PutRequest(key=b"after", value=VALUE)) == OK
         assert server.ready_count() == 1

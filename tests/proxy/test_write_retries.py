@@ -13,6 +13,7 @@ from kvorum.client.exceptions import may_be_applied
 from kvorum.errors import Code, Status
 from kvorum.keyspaces import path_prefix, route_of
 from kvorum.methods import AT_MOST_ONCE, PUT, RANGE
+from kvorum.node.links.requests import NEVER_PROPOSED
 from kvorum.wire import frames
 from kvorum.wire.deadlines import WRITE_GRACE_S
 from tests.kvorum.wire.peer import ServerPeer, data, message, request_fields
@@ -99,8 +100,8 @@ def test_early_deadline_of_an_upstream_is_not_forwarded_for_a_write():
 def test_write_that_was_never_proposed_keeps_its_status(timeout):
     peer = held_call(PUT, timeout)
     advance(peer, 7)
-    peer.core.fail(1, *errors.NEVER_PROPOSED)
-    assert advance(peer, 0) == [errors.NEVER_PROPOSED]
+    peer.core.fail(1, *NEVER_PROPOSED)
+    assert advance(peer, 0) == [NEVER_PROPOSED]
 
 
 def test_deadline_counts_from_the_real_clock_under_uvloop():

@@ -29,6 +29,7 @@ from kvorum.node.links.requests import (
     FIRST_READ_SEQUENCE,
     IN_KEYSPACE,
     MORE,
+    NEVER_PROPOSED,
     OP_AT,
     PIECE,
     READ,
@@ -402,8 +403,8 @@ class PendingCalls:
                 elif call is not None:
                     call[0].part(call[1], body)  # only PartSinks get streamed responses
                 continue
-            elif code == errors.NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
-                self._fail([sequence], errors.NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log
+            elif code == NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
+                self._fail([sequence], NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log
             else:
                 call = waiting.pop(sequence, None)
                 if call is not None and code == DEFERRED:
@@ -513,7 +514,7 @@ class PendingCalls:
         while ended and at < len(data):
             sequence, length, code = REPLY.unpack_from(data, at)
             at += REPLY.size
-            if sequence in ended and not code & MORE and code not in (DEFERRED, errors.NEVER_PROPOSED.code):
+            if sequence in ended and not code & MORE and code not in (DEFERRED, NEVER_PROPOSED.code):
                 ended.discard(sequence)
                 self._tell(sequence, slow[sequence], b"" if code else data[at : at + length], now)
             at += length
@@ -548,10 +549,10 @@ class PendingCalls:
         self._large.release_ended(self._waiting)
 
     def _is_overdue(self, sent_at: float, before: float) -> bool:
-        return sent_at < before and (sent_at < before - VERDICT_WAIT_S or self._late(sent_at) != errors.NEVER_PROPOSED)
+        return sent_at < before and (sent_at < before - VERDICT_WAIT_S or self._late(sent_at) != NEVER_PROPOSED)
 
     def _time_out(self, sequences: Iterable[int], status: Status) -> None:
-        if status == errors.NEVER_PROPOSED:  # raft has not confirmed it
+        if status == NEVER_PROPOSED:  # raft has not confirmed it
             status = errors.TIMEOUT
         self._fail([n for n in sequences if n in self._waiting and self._is_timed(n)], status)
 

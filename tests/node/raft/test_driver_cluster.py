@@ -17,7 +17,7 @@ from kvorum.node.links.frames import (
     pack,
     unpack,
 )
-from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
+from kvorum.node.links.requests import NEVER_PROPOSED, REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import Role
 from kvorum.node.raft import changes, writer
@@ -161,7 +161,7 @@ def test_P11_proposal_without_a_leader_is_rejected_at_the_request_timeout(group:
     assert group[B].refusals() == []
     group.clock.now_s += 8
     group.tick()
-    assert [(code, text.decode()) for _, code, text in group[B].refusals()] == [errors.NEVER_PROPOSED]
+    assert [(code, text.decode()) for _, code, text in group[B].refusals()] == [NEVER_PROPOSED]
 
 
 def test_proposals_that_waited_longer_than_the_request_timeout_are_not_proposed(group: Group) -> None:

@@ -19,6 +19,7 @@ from kvorum.node.links.watches import Create, WatchDelivery, encode_create
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch import process
 from kvorum.runtime.lifeline import ControlMessage, Lifeline, encode
+from kvorum.telemetry.log_output import dropped_lines
 
 DEADLINE_S = 10.0
 
@@ -107,6 +108,7 @@ def test_an_event_passes_through(member: Member) -> None:
     assert figures["metrics"] == {
         "etcd_debugging_mvcc_slow_watcher_total": 0,
         "etcd_debugging_mvcc_pending_events_total": 0,
+        "kvorum_log_dropped_lines_total": dropped_lines(),  # of this process, so other tests count too
     }
 
 

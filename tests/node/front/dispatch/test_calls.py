@@ -14,6 +14,7 @@ from kvorum.node.links.requests import (
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
     MORE,
+    NEVER_PROPOSED,
     PIECE,
     READ,
     RECORD,
@@ -324,17 +325,17 @@ def test_p12_why_a_request_is_late_depends_on_when_it_was_sent() -> None:
 
 def test_p11_only_raft_can_report_that_a_write_was_never_proposed() -> None:
     """A paused raft process may still propose the write, and the Go client retries on DEADLINE_EXCEEDED."""
-    h = Harness(timeout_s=7.0, late=lambda _sent_at: errors.NEVER_PROPOSED)
+    h = Harness(timeout_s=7.0, late=lambda _sent_at: NEVER_PROPOSED)
     for token in (1, 2):
         h.calls.propose(h.sink, token, Op.PUT, b"")
         h.turn()
     h.time = 7.5
     h.calls.expire()
     assert h.sink.said == []
-    h.answer((1, errors.NEVER_PROPOSED.code, errors.NEVER_PROPOSED.message.encode()))
+    h.answer((1, NEVER_PROPOSED.code, NEVER_PROPOSED.message.encode()))
     h.time = 8.1
     h.calls.expire()
-    assert h.sink.said == [(1, *errors.NEVER_PROPOSED), (2, *errors.TIMEOUT)]
+    assert h.sink.said == [(1, *NEVER_PROPOSED), (2, *errors.TIMEOUT)]
 
 
 def test_c7_an_executed_compaction_may_take_its_time() -> None:

@@ -115,7 +115,8 @@ def test_all_that_clients_ask_by_a_call_of_its_own_has_the_name_of_that_call() -
     streams = {Op.STREAM_CREDIT, Op.RANGE_STREAM, Op.LEASE_KEEP_ALIVE}
     of_members = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
     parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS, Op.LEADER_BARRIER}
-    assert set(Op) - set(METHODS) == streams | of_members | parts | {Op.V2_WRITE, Op.V2_READ}  # not gRPC
+    not_grpc = {Op.V2_WRITE, Op.V2_OVERWRITE, Op.V2_READ}
+    assert set(Op) - set(METHODS) == streams | of_members | parts | not_grpc
 
 
 def test_a_call_within_the_limit_is_not_told() -> None:
