@@ -22,7 +22,7 @@ _STALE_SLOTS: Final = 1000  # stale heap entries tolerated before a sweep
 class Deadlines:
     """The deadlines of calls. A call is any hashable object.
 
-    Times are `time.monotonic`. uvloop's clock is truncated to milliseconds and stands still during an iteration, so a
+    Times are `time.monotonic`. uvloop's clock is truncated to milliseconds and cached during an iteration, so a
     deadline that is counted from it would be early."""
 
     __slots__ = ("_buckets", "_order", "_reported", "_stale", "has_new")

@@ -114,14 +114,11 @@ class MessageReader:
 
     def next(self) -> bytes | None:
         """The next message, if complete. Raises MessageError as soon as an invalid prefix arrives."""
+        if self.next_size() is None:
+            return None
         buffer = self._buffer
-        if len(buffer) < PREFIX_SIZE:
-            return None
         flag, size = unpack_prefix(buffer)
-        check_prefix(flag, size, self._limit, gzip=self._gzip)
         end = PREFIX_SIZE + size
-        if len(buffer) < end:
-            return None
         with memoryview(buffer) as view:
             message = bytes(view[PREFIX_SIZE:end])
         del buffer[:end]

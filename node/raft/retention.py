@@ -87,7 +87,7 @@ class Retention:
             return
         is_due = flushed - log.snapshot.index >= self._config.snapshot_count
         compact = self._excess_index()
-        if is_due:
+        if is_due and not self._outgoing.is_pending:  # a slow checkpoint would be too old when it arrives
             compact = max(compact, flushed - self._config.snapshot_catchup_entries)
         if (floor := self._outgoing.floor) is not None:
             compact = min(compact, floor)  # the receiver of that checkpoint continues with the log

@@ -106,6 +106,11 @@ class Outgoing:
         return [held.path for held in gone]
 
     @property
+    def is_pending(self) -> bool:
+        """Whether apply is creating a checkpoint."""
+        return self._is_asked
+
+    @property
     def floor(self) -> int | None:
         """The log must retain all entries after this index; None without a checkpoint."""
         return min((held.snapshot.index for held in self._held), default=None)

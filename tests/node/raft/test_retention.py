@@ -106,3 +106,19 @@ def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
         group[C].driver.on_snapshot_too_large()
         group.tick(2)
         assert group[C].wal.segment_count == 1
+
+
+def test_log_is_not_compacted_past_a_checkpoint_that_is_being_created(tmp_path):
+    with closing(Group(tmp_path, "--snapshot-count=4", "--snapshot-catchup-entries=1")) as group:
+        leader = group.elect(A)
+        group.network.cut = {C}
+        write_segments(group, 6)
+        group.network.cut = set()
+        group.tick(5)
+        assert leader.links.take(Process.APPLY, Kind.CHECKPOINT_ASK)
+        index = leader.wal.last_index
+        write_segments(group, 3)
+        members = founded(*MEMBERS).state().SerializeToString()
+        leader.tell(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
+        group.tick(3)
+        assert leader.wire.snapshots
