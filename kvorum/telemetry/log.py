@@ -80,7 +80,7 @@ class Logger:
 
     `clock` gives nanoseconds since the epoch. After 100 lines of one level and message within a second only every
     100th is written; a fatal one always is. A write that fails (full disk, closed or full pipe) loses the line and
-    nothing else: a member must not stop because nobody reads its log.
+    nothing else: a member must not stop because its log is not read.
     """
 
     def __init__(

@@ -416,8 +416,8 @@ class Database:
             remaining = list(files)[: ceil(len(files) * share)]
             while remaining:
                 table_bytes = min(self.table_bytes, _MAX_COMPACTION_BYTES)
-                sizes = accumulate(map(files.__getitem__, remaining))
-                count = sum(table_bytes + size_bytes <= self._spare_bytes() for size_bytes in sizes)
+                spare_bytes = self._spare_bytes() - table_bytes
+                count = sum(size_bytes <= spare_bytes for size_bytes in accumulate(map(files.__getitem__, remaining)))
                 self._rewrite_oldest(files, max(1, count), table_bytes)
                 before, files = files, listed_blob_files(self._db)
                 if before.keys() <= files.keys():
