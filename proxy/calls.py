@@ -165,7 +165,7 @@ class Relay:
             connection = self.stream.connection
             if self._budget is None:
                 self._ask()
-            elif not self._budget.wait(self._caller.budget_client(connection), connection, self._start):
+            elif not self._budget.add_waiter(self._caller.budget_client(connection), connection, self._start):
                 self.end(REQUEST_TOO_MANY_REQUESTS)
 
     def _start(self) -> bool:

@@ -181,7 +181,7 @@ class BudgetedCall:
 
     def defer(self) -> None:
         """Forwards the request in the client's turn."""
-        if not self._reads.budget.wait(self._client, self._connection, self._start):
+        if not self._reads.budget.add_waiter(self._client, self._connection, self._start):
             self._respond(*errors.REQUEST_TOO_MANY_REQUESTS, b"")
 
     def _start(self) -> bool:

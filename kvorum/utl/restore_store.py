@@ -13,9 +13,9 @@ from kvorum.cli.progress_bar import ProgressBar
 from kvorum.net.resolver import Resolve
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
-from kvorum.node.apply.snapshots.etcd_export import buckets
+from kvorum.node.apply.snapshots.etcd_export import cluster_buckets
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.apply.snapshots.offline import OfflineStore, execute
+from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import read_identity
 from kvorum.node.links.frames import ENTRY_HEADER
@@ -90,13 +90,13 @@ def _caught_up(store: Database, entries: list[Entry], member: NewMember) -> Iter
         return
     with tempfile.TemporaryDirectory(dir=f"{member.data_dir}/member") as path:
         with closing(Database(path)) as copy:
-            rows = store.committed(b"", ROWS_END)
+            rows = store.scan_committed(b"", ROWS_END)
             while batch := list(islice(rows, _COPY_ROWS)):
                 copy.write_unbatched(batch)
         with closing(Database(path)) as copy:  # reopened to load the copied cursor
-            machine = OfflineStore(copy).machine()
+            machine = OfflineStore(copy).new_machine()
             for term, index, type_, data in entries:
-                execute(machine, ENTRY_HEADER.pack(index, term, type_, len(data)) + data)
+                execute_entries(machine, ENTRY_HEADER.pack(index, term, type_, len(data)) + data)
             yield copy
 
 
@@ -104,7 +104,7 @@ class _StoreBuckets:
     """`Buckets` of a store: the rows that a snapshot of it would hold."""
 
     def __init__(self, store: Database, progress: ProgressBar) -> None:
-        self._buckets = dict(buckets(store))
+        self._buckets = dict(cluster_buckets(store))
         self._progress = progress
 
     def rows(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:

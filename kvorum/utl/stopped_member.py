@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from pathlib import Path
 
 from kvorum.node.apply.mvcc.database import Database, NewerFormat
-from kvorum.node.apply.mvcc.engine import exists, link_files
+from kvorum.node.apply.mvcc.engine import database_exists, link_files
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.datadir import DataDirError
 from kvorum.utl.files import locked
@@ -25,7 +25,7 @@ def read_store(path: Path) -> Iterator[Database]:
     """The store at `path`. Database errors, also inside the `with` block, become DataDirError."""
     with tempfile.TemporaryDirectory(prefix="kvorum-store-") as links:
         try:
-            if not exists(str(path)):
+            if not database_exists(str(path)):
                 raise DataDirError(f"{path} holds no kvorum store")
             link_files(str(path), links)
             with closing(Database(str(path), read_only=True, links=links)) as database:

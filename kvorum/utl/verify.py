@@ -79,7 +79,7 @@ class _Checks:
         self._db_path = data_check.pending_snapshot(f"{self._data_dir}/member/snap", self._replay) or self._db_path
         keys = 0
         with read_store(Path(self._db_path)) as database, ProgressBar("verifying", database.size_bytes) as progress:
-            for row, value in database.committed(b"", ROWS_END):
+            for row, value in database.scan_committed(b"", ROWS_END):
                 keys += row.startswith(CURRENT)
                 progress.advance(len(row) + len(value))
             self._cursor, revision, _ = database.position

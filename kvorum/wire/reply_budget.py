@@ -122,7 +122,7 @@ class ReplyBudget:
         self._building.add(client)
         return True
 
-    def wait(self, client: Hashable, sink: Any, start: Start) -> bool:
+    def add_waiter(self, client: Hashable, sink: Any, start: Start) -> bool:
         """Calls `start` when a slot is free, possibly now. False: too many reads of this client wait."""
         waiting = self._waiting.setdefault(client, {})
         if sum(map(len, waiting.values())) >= MAX_WAITING:

@@ -22,7 +22,7 @@ from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.events import Change, RevisionChanges
-from kvorum.node.links.frames import Kind, Process, pack
+from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.watch.registry import Registry
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
@@ -114,20 +114,20 @@ class Pipeline:
         clock = time.process_time
         t0 = clock()
         for ask in self.asks:
-            self.feed.on_ask(ask, 0)
+            self.feed.on_request(ask, 0)
         self.asks.clear()
         self.feed.on_revisions(revisions, with_prev=True)
-        events = self.feed.take(True, self.revision, -1)
+        events = self.feed.take_payload(True, self.revision, -1)
         t1 = clock()
         if events is not None:
             self.registry.on_events(events, 0)
         for payload in self.asked:
             self.registry.on_watches(FRONT, payload, 0)
         self.asked.clear()
-        self.registry.turn(0.0)
+        self.registry.run_once(0.0)
         t2 = clock()
         for payload in self.delivered:
-            self.front.on_deliveries(pack(Process.WATCH, Kind.DELIVERIES, 0, payload), is_alone=True)
+            self.front.on_deliveries(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload), is_alone=True)
         self.delivered.clear()
         for callback in self.soon:
             callback()

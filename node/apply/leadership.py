@@ -20,62 +20,62 @@ class Leadership:
         self._election_timeout_s = election_timeout_s
         self.term = 0
         self.leader = 0
-        self.leads = False
+        self.is_leader = False
         """Raft reported that this member is the leader."""
         self.is_primary = False
         """The leader has also applied an entry of its term, so its lessor tracks lease expiry."""
-        self.granted = False
+        self.has_read_grant = False
         """This member has applied every acknowledged write, so reads need no ReadIndex."""
-        self.serving = False
-        self.settled = True
+        self.is_serving = False
+        self.is_caught_up = True
         """Applying more entries changes nothing until raft's next notification."""
         self._catch_up_to = 0
-        self._solo = False
+        self._single_voter = False
         self._valid_until = -inf
 
-    def on_leadership(self, term: int, leader: int, catch_up_to: int, solo: bool, now: float) -> bool:
+    def on_leadership(self, term: int, leader: int, catch_up_to: int, single_voter: bool, now: float) -> bool:
         """Handles a leadership notification. Returns whether raft revoked the grant and awaits an acknowledgement."""
         assert term >= self.term, "raft went back to an earlier term"
-        returned = self._solo and not solo
-        same_reign = term == self.term and leader == self.leader
+        grant_revoked = self._single_voter and not single_voter
+        same_term_and_leader = term == self.term and leader == self.leader
         self.term = term
         self.leader = leader
-        self.leads = leader == self._member_id
+        self.is_leader = leader == self._member_id
         self._catch_up_to = catch_up_to
-        self._solo = solo
-        self.granted = self.granted and solo
-        self.settled = False
-        if not same_reign:
+        self._single_voter = single_voter
+        self.has_read_grant = self.has_read_grant and single_voter
+        self.is_caught_up = False
+        if not same_term_and_leader:
             self._valid_until = -inf
             if self.is_primary:
                 self.is_primary = False
                 self._lessor.demote()
-        if solo:
-            self.on_confirmed(term, inf, now)
-        elif returned and self.leads:
+        if single_voter:
+            self.on_quorum_confirmed(term, inf, now)
+        elif grant_revoked and self.is_leader:
             # No other member has a vote yet, and none can become leader within an election timeout.
             self._valid_until = now + self._election_timeout_s
             if self.is_primary:
                 self._lessor.limit_leadership(now, self._valid_until)
-        return returned
+        return grant_revoked
 
-    def on_confirmed(self, term: int, valid_until: float, now: float) -> None:
+    def on_quorum_confirmed(self, term: int, valid_until: float, now: float) -> None:
         """A quorum confirmed this leader; no other can be elected before `valid_until`."""
-        if term != self.term or not self.leads:
+        if term != self.term or not self.is_leader:
             return
         self._valid_until = max(self._valid_until, valid_until)
         if self.is_primary:
             self._lessor.renew_leadership(now, valid_until)
 
     def on_applied(self, index: int, term: int, now: float) -> None:
-        """The store has applied the entry `index`, of `term`. Call it while not `settled`."""
+        """The store has applied the entry `index`, of `term`. Call it while not `is_caught_up`."""
         if term < self.term or not term:
             return  # no entry of the latest term is applied yet
-        if self.leads and not self.is_primary:
+        if self.is_leader and not self.is_primary:
             self.is_primary = True
             self._lessor.promote(now, self._election_timeout_s, max(self._valid_until, now))
         if index < self._catch_up_to:
             return
-        self.granted = self._solo
-        self.serving = True
-        self.settled = True
+        self.has_read_grant = self._single_voter
+        self.is_serving = True
+        self.is_caught_up = True

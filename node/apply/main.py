@@ -7,8 +7,8 @@ import sys
 from functools import partial
 
 from kvorum.node.apply.host.host import ProcessHost, Stopped
-from kvorum.node.apply.mvcc.errors import damage_behind, describe
-from kvorum.node.apply.process import Apply
+from kvorum.node.apply.loop import Apply
+from kvorum.node.apply.mvcc.errors import corruption_cause, describe_store_error
 from kvorum.node.links.frames import (
     Process,
 )
@@ -24,9 +24,9 @@ def main(child: ChildContext) -> None:
     try:
         _run(child)
     except Exception as error:
-        damage = damage_behind(error)
-        if damage is not None:
-            child.lifeline.give_up(f"{child.config.db_path}: {describe(damage)}")
+        corruption = corruption_cause(error)
+        if corruption is not None:
+            child.lifeline.give_up(f"{child.config.db_path}: {describe_store_error(corruption)}")
         raise
 
 
@@ -50,7 +50,7 @@ def _run(child: ChildContext) -> None:
     child.lifeline.ready()
     apply.start()
     reader = BlockingReader(links, child.lifeline)
-    while (arrivals := reader.wait(apply.patience_s())) is not None:
-        apply.turn(arrivals)
+    while (arrivals := reader.wait(apply.poll_timeout_s())) is not None:
+        apply.run_once(arrivals)
     links.close()
     apply.close()

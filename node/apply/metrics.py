@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from kvorum.node.apply.machine.state_machine import StateMachine
-from kvorum.node.apply.mvcc.keyspace import Event
+from kvorum.node.apply.mvcc.state import Event
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.read_index import ReadIndex
 from kvorum.node.links.stats import Histogram, MetricValues, histogram
@@ -76,16 +76,16 @@ class ApplyMetrics:
             "etcd_disk_defrag_inflight": self.defrag_inflight,
             "etcd_debugging_auth_revision": machine.users.revision,
             "etcd_debugging_mvcc_db_compaction_keys_total": store.compaction.deleted_versions,
-            "etcd_debugging_mvcc_keys_total": len(store.keyspace.current.index),
+            "etcd_debugging_mvcc_keys_total": len(store.mvcc.current.index),
             "etcd_debugging_mvcc_total_put_size_in_bytes": self.put_bytes,
             "etcd_debugging_mvcc_current_revision": store.revision,
             "etcd_debugging_mvcc_compact_revision": store.compacted_revision,
             "etcd_debugging_mvcc_db_compaction_last": self.compacted_at,
             "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds": self.compaction_slice_ms.snapshot(),
             "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds": self.compaction_ms.snapshot(),
-            "etcd_debugging_lease_granted_total": machine.granted,
+            "etcd_debugging_lease_granted_total": machine.leases_granted,
             "etcd_debugging_lease_renewed_total": self.renewed_leases,
             "etcd_debugging_lease_ttl_total": machine.granted_ttl_s.snapshot(),
-            "etcd_debugging_lease_revoked_total": machine.revoked,
+            "etcd_debugging_lease_revoked_total": machine.leases_revoked,
             "etcd_debugging_server_lease_expired_total": self.expired_leases,
         }

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvorum.node.apply.outbox import Reader
+from kvorum.node.apply.outbox import Requester
 from kvorum.node.links.requests import LINEARIZABLE, READ, Op
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -28,12 +28,12 @@ MAX_WAITING_BYTES: Final = 64 << 20
 
 
 class PendingReads(NamedTuple):
-    """One reader's waiting reads: the records in `data[at:]`, with the deadline `until`."""
+    """One reader's waiting reads: the records in `data[at:]`, with the deadline `deadline`."""
 
-    reader: Reader
+    requester: Requester
     data: bytes
-    at: int
-    until: float
+    offset: int
+    deadline: float
 
 
 class ReadIndex:
@@ -44,13 +44,13 @@ class ReadIndex:
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        self._next: deque[PendingReads] = deque()  # waiting for the next request
-        self._asked: deque[PendingReads] = deque()  # covered by the request in flight
-        self._asked_at = 0.0
-        self._asked_under = (0, 0)
-        self._first_number = 1  # the first request sent for them; a response to it or any retry is valid
-        self._last_number = 0
-        self._known: deque[tuple[int, deque[PendingReads]]] = deque()  # waiting for their index to be applied
+        self._unrequested: deque[PendingReads] = deque()  # waiting for the next request
+        self._in_flight: deque[PendingReads] = deque()  # covered by the request in flight
+        self._requested_at = 0.0
+        self._requested_under = (0, 0)
+        self._first_request_id = 1  # the first request sent for them; a response to it or any retry is valid
+        self._last_request_id = 0
+        self._indexed: deque[tuple[int, deque[PendingReads]]] = deque()  # waiting for their index to be applied
         self._leadership = (0, 0)
         self.waiting = 0
         self.waiting_bytes = 0
@@ -59,98 +59,98 @@ class ReadIndex:
         self.failed = 0
         """Requests interrupted by a leader change."""
 
-    def add(self, reader: Reader, data: bytes, at: int, now: float) -> bool:
+    def add(self, requester: Requester, data: bytes, offset: int, now: float) -> bool:
         """Queues reads for the next request. Returns False if the queue is full; the caller rejects them."""
-        size = len(data) - at
+        size = len(data) - offset
         if self.waiting >= MAX_WAITING or self.waiting_bytes + size > MAX_WAITING_BYTES:
             return False
-        self._next.append(PendingReads(reader, data, at, now + self._timeout_s))
+        self._unrequested.append(PendingReads(requester, data, offset, now + self._timeout_s))
         self.waiting += 1
         self.waiting_bytes += size
         return True
 
-    def ask(self, now: float) -> int | None:
+    def next_request(self, now: float) -> int | None:
         """Returns the unique number of a ReadIndex request to send now, if one is due."""
-        if self._asked:
-            if now - self._asked_at < RETRY_S:
+        if self._in_flight:
+            if now - self._requested_at < RETRY_S:
                 return None
-            if self._last_number == self._first_number:
+            if self._last_request_id == self._first_request_id:
                 self.slow += 1
-        elif self._next:
-            self._asked, self._next = self._next, self._asked
-            self._asked_under = self._leadership
-            self._first_number = self._last_number + 1
+        elif self._unrequested:
+            self._in_flight, self._unrequested = self._unrequested, self._in_flight
+            self._requested_under = self._leadership
+            self._first_request_id = self._last_request_id + 1
         else:
             return None
-        self._last_number += 1
-        self._asked_at = now
-        return self._last_number
+        self._last_request_id += 1
+        self._requested_at = now
+        return self._last_request_id
 
-    def on_index(self, number: int, index: int) -> None:
+    def on_index(self, request_id: int, index: int) -> None:
         """Handles a ReadIndex response; ignored if its reads have already failed."""
-        if self._asked and number >= self._first_number:
-            assert number <= self._last_number, "raft answered an ask that was not made"
-            self._known.append((index, self._asked))
-            self._asked = deque()
+        if self._in_flight and request_id >= self._first_request_id:
+            assert request_id <= self._last_request_id, "raft answered an ask that was not made"
+            self._indexed.append((index, self._in_flight))
+            self._in_flight = deque()
 
-    def ready(self, applied_index: int) -> deque[PendingReads]:
+    def take_ready(self, applied_index: int) -> deque[PendingReads]:
         """Returns the reads that can be served at `applied_index`."""
-        found: deque[PendingReads] = deque()
-        known = self._known
+        reads: deque[PendingReads] = deque()
+        known = self._indexed
         while known and known[0][0] <= applied_index:
-            found += known.popleft()[1]
-        return self._taken(found)
+            reads += known.popleft()[1]
+        return self._untrack(reads)
 
     def on_leadership(self, term: int, leader: int) -> deque[PendingReads]:
         """Records the leader (0: unknown). Returns the reads that fail with `leader changed` (P14)."""
         if not leader or (term, leader) == self._leadership:
             return deque()
         self._leadership = (term, leader)
-        if not self._asked or self._asked_under == self._leadership:
+        if not self._in_flight or self._requested_under == self._leadership:
             return deque()
         self.failed += 1
-        return self._taken(self._give_up())
+        return self._untrack(self._abandon_request())
 
-    def expired(self, now: float) -> deque[PendingReads]:
+    def take_expired(self, now: float) -> deque[PendingReads]:
         """The reads that have waited too long for an index."""
-        found: deque[PendingReads] = deque()
-        if self._asked and self._asked[-1].until <= now:
-            found = self._give_up()
-        for queue in (self._asked, self._next):
-            while queue and queue[0].until <= now:
-                found.append(queue.popleft())
-        return self._taken(found)
+        reads: deque[PendingReads] = deque()
+        if self._in_flight and self._in_flight[-1].deadline <= now:
+            reads = self._abandon_request()
+        for queue in (self._in_flight, self._unrequested):
+            while queue and queue[0].deadline <= now:
+                reads.append(queue.popleft())
+        return self._untrack(reads)
 
-    def release(self) -> deque[PendingReads]:
+    def take_all(self) -> deque[PendingReads]:
         """Returns all waiting reads, because this member is now the only voter."""
-        found = self._asked
-        self._asked = deque()
-        for _, waiting in self._known:
-            found += waiting
-        self._known.clear()
-        found += self._next
-        self._next.clear()
-        return self._taken(found)
+        reads = self._in_flight
+        self._in_flight = deque()
+        for _, waiting in self._indexed:
+            reads += waiting
+        self._indexed.clear()
+        reads += self._unrequested
+        self._unrequested.clear()
+        return self._untrack(reads)
 
     @property
     def due_at(self) -> float | None:
-        """The next deadline of `ask` or `expired`."""
-        if self._asked:
-            return min(self._asked_at + RETRY_S, self._asked[0].until)
-        return self._next[0].until if self._next else None
+        """The next deadline of `next_request` or `take_expired`."""
+        if self._in_flight:
+            return min(self._requested_at + RETRY_S, self._in_flight[0].deadline)
+        return self._unrequested[0].deadline if self._unrequested else None
 
-    def _give_up(self) -> deque[PendingReads]:
-        found, self._asked = self._asked, deque()
-        return found
+    def _abandon_request(self) -> deque[PendingReads]:
+        reads, self._in_flight = self._in_flight, deque()
+        return reads
 
-    def _taken(self, found: deque[PendingReads]) -> deque[PendingReads]:
-        self.waiting -= len(found)
-        for one in found:
-            self.waiting_bytes -= len(one.data) - one.at
-        return found
+    def _untrack(self, reads: deque[PendingReads]) -> deque[PendingReads]:
+        self.waiting -= len(reads)
+        for pending in reads:
+            self.waiting_bytes -= len(pending.data) - pending.offset
+        return reads
 
 
-def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
+def split_linearizable(data: bytes, offset: int) -> tuple[bytes | None, bytes | None]:
     """Splits the READ records in `data[at:]` into those that need a read index and those that do not.
 
     Each result is None if empty, and otherwise starts with `data[:at]`. If all records are of one kind, the result is
@@ -159,27 +159,27 @@ def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
     unpack = READ.unpack_from
     header_bytes = READ.size
     end = len(data)
-    waits: list[tuple[int, int]] = []
+    linearizable: list[tuple[int, int]] = []
     others: list[tuple[int, int]] = []
-    start = at
+    start = offset
     while start < end:
         length, op, flags, user_bytes, _ = unpack(data, start)
-        after = start + header_bytes + length
+        record_end = start + header_bytes + length
         if flags & LINEARIZABLE or (
-            op == RANGE and not _is_serializable(data, start + header_bytes + user_bytes, after)
+            op == RANGE and not _is_serializable(data, start + header_bytes + user_bytes, record_end)
         ):
-            waits.append((start, after))
+            linearizable.append((start, record_end))
         else:
-            others.append((start, after))
-        start = after
+            others.append((start, record_end))
+        start = record_end
     if not others:
         return data, None
-    if not waits:
+    if not linearizable:
         return None, data
-    skipped = data[:at]
+    prefix = data[:offset]
     return (
-        skipped + b"".join([data[start:after] for start, after in waits]),
-        skipped + b"".join([data[start:after] for start, after in others]),
+        prefix + b"".join([data[start:record_end] for start, record_end in linearizable]),
+        prefix + b"".join([data[start:record_end] for start, record_end in others]),
     )
 
 

@@ -15,15 +15,15 @@ from kvorum.node.processes.child import ChildContext
 from kvorum.pb.operator_pb2 import CatalogEntry, Progress
 
 
-def state_of(
+def build_state_report(
     child: ChildContext,
     machine: StateMachine,
     reads: ReadDispatcher,
-    figures: ApplyMetrics,
-    times: ApplyTimer,
+    metrics: ApplyMetrics,
+    timer: ApplyTimer,
     health: StoreHealth,
 ) -> dict[str, Any]:
-    """The response to a STATE_ASK."""
+    """The response to a STATE_REQUEST."""
     store, membership = machine.store, machine.membership
     size, in_use = store.sizes()
     quota_bytes = child.config.quota_backend_bytes
@@ -41,20 +41,20 @@ def state_of(
         "quota": quota_bytes,
         "cluster_version": membership.cluster_version,
         "downgrade_target": membership.downgrade_target,
-        "alarms": [alarms.describe(alarm) for alarm in active],
+        "alarms": [alarms.format_alarm(alarm) for alarm in active],
         "alarm_types": [alarm.alarm for alarm in active],
-        "storage_damage": health.damage,
+        "storage_damage": health.corruption,
         "storage_error": health.error,
-        "compaction_hashes": [tuple(found) for found in store.compaction.hashes],
+        "compaction_hashes": [tuple(stored_hash) for stored_hash in store.compaction.hashes],
         "keyspace": keyspace,
         "metrics": {
             **keyspace_metrics(keyspace),
-            **figures.snapshot(store, machine, reads.read_index, quota_bytes),
-            **times.snapshot(),
+            **metrics.snapshot(store, machine, reads.read_index, quota_bytes),
+            **timer.snapshot(),
             **(v2_metrics(machine.v2.counts if machine.v2 else {}) if child.config.enable_v2 else {}),
-            "etcd_mvcc_db_open_read_transactions": reads.open_reads,
-            "kvorum_store_failing": int(bool(health.damage or health.error)),
-            "etcd_debugging_server_alarms": alarms.figure(active),
+            "etcd_mvcc_db_open_read_transactions": reads.running_reads,
+            "kvorum_store_failing": int(bool(health.corruption or health.error)),
+            "etcd_debugging_server_alarms": alarms.alarms_metric(active),
         },
     }
 
@@ -62,11 +62,11 @@ def state_of(
 def v2_metrics(counts: dict[str, int]) -> MetricValues:
     """The metrics for the counters of /v2/stats/store. A missing counter is 0."""
     writes = {"set": "sets"} | {
-        one: one for one in ("create", "update", "delete", "compareAndSwap", "compareAndDelete")
+        action: action for action in ("create", "update", "delete", "compareAndSwap", "compareAndDelete")
     }
 
-    def by_action(names: dict[str, str], *endings: str) -> list[list[Any]]:
-        return [[[action], sum(counts.get(name + one, 0) for one in endings)] for action, name in names.items()]
+    def by_action(names: dict[str, str], *suffixes: str) -> list[list[Any]]:
+        return [[[action], sum(counts.get(name + suffix, 0) for suffix in suffixes)] for action, name in names.items()]
 
     return {
         "etcd_debugging_store_reads_total": by_action({"get": "gets"}, "Success", "Fail"),

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.node.apply.machine.keyspace_machine import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.links.request_text import message_text, range_count
+from kvorum.node.links.request_text import format_serialized_request, range_count
 from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import REQUEST_TYPES, Histograms, MetricValues
 from kvorum.node.slow_log import SlowLog, duration_text
@@ -28,7 +28,7 @@ from kvorum.pb.rpc_pb2 import (
 VERSION: Final = "v3"
 SUCCESS: Final = {True: "true", False: "false"}
 
-LOGGED: Final[dict[int, tuple[str, Any]]] = {
+LOGGED_REQUESTS: Final[dict[int, tuple[str, Any]]] = {
     Op.DELETE_RANGE: ("delete_range", DeleteRangeRequest),
     Op.TXN: ("txn", TxnRequest),
     Op.COMPACT: ("compaction", CompactionRequest),
@@ -52,26 +52,25 @@ class CompletedRead(NamedTuple):
 class ApplyTimer:
     """The latency recorder. Callers pass start times; it reads `now` on completion.
 
-    `lines` holds the slow request threshold, and the metrics count the requests above it.
+    `slow_log` holds the slow request threshold, and the metrics count the requests above it.
     """
 
-    def __init__(self, lines: SlowLog, figures: ApplyMetrics, now: Callable[[], float]) -> None:
-        self._lines = lines
-        self._limit_s = lines.limit_s
-        self._metrics = figures
+    def __init__(self, slow_log: SlowLog, metrics: ApplyMetrics, now: Callable[[], float]) -> None:
+        self._slow_log = slow_log
+        self._limit_s = slow_log.limit_s
+        self._metrics = metrics
         self._now = now
         self._apply_s = Histograms("etcd_server_apply_duration_seconds")
         self._range_s = Histograms("etcd_server_range_duration_seconds")
         self._request_s = Histograms("etcd_server_request_duration_seconds")
         # cached, because every batch of puts or gets needs them
-        self._put_s = self._apply_s.of(VERSION, REQUEST_TYPES[Op.PUT], SUCCESS[True])
-        self._short_range_s = self._range_s.of(SUCCESS[True])
-        self._range_request_s = self._request_s.of(REQUEST_TYPES[Op.RANGE], SUCCESS[True])
-        self._timed = 0  # individually timed requests in this slice
+        self._put_s = self._apply_s.labels(VERSION, REQUEST_TYPES[Op.PUT], SUCCESS[True])
+        self._short_range_s = self._range_s.labels(SUCCESS[True])
+        self._range_request_s = self._request_s.labels(REQUEST_TYPES[Op.RANGE], SUCCESS[True])
+        self._timed_count = 0  # individually timed requests in this slice
         self._timed_s = 0.0
 
     def snapshot(self) -> MetricValues:
-        """The series."""
         return {
             "etcd_server_apply_duration_seconds": self._apply_s.snapshot(),
             "etcd_server_range_duration_seconds": self._range_s.snapshot(),
@@ -80,117 +79,120 @@ class ApplyTimer:
 
     # writes
 
-    def apart(self, op: int, handler: Handler) -> Handler:
+    def timed(self, op: int, handler: Handler) -> Handler:
         """Wraps `handler` to time each request individually."""
         now = self._now
-        histogram = self._apply_s.of(VERSION, REQUEST_TYPES[op], SUCCESS[True]) if op in REQUEST_TYPES else None
+        histogram = self._apply_s.labels(VERSION, REQUEST_TYPES[op], SUCCESS[True]) if op in REQUEST_TYPES else None
 
         def execute(body: bytes) -> bytes:
-            began_s = now()
+            started = now()
             reply = handler(body)
-            took_s = now() - began_s
-            self._timed += 1
+            took_s = now() - started
+            self._timed_count += 1
             self._timed_s += took_s
             if histogram is not None:
                 histogram.observe(took_s)
             if took_s > self._limit_s:
                 self._metrics.slow_applies += 1
-                self._line(took_s, lambda: {"request": _logged(op, body), "response": f"size:{len(reply)}"})
+                self._log_slow_request(
+                    took_s, lambda: {"request": _format_request(op, body), "response": f"size:{len(reply)}"}
+                )
             return reply
 
         return execute
 
-    def executed(self, took_s: float, requests: int, failed: Mapping[int, int]) -> None:
+    def observe_slice(self, took_s: float, requests: int, failed: Mapping[int, int]) -> None:
         """Records a slice of the log: its duration, request count, and failures by op.
 
         The requests not timed individually are puts, or failed before execution.
         """
-        count = requests - self._timed
-        left_s = took_s - self._timed_s
-        self._timed = 0
+        count = requests - self._timed_count
+        untimed_s = took_s - self._timed_s
+        self._timed_count = 0
         self._timed_s = 0.0
-        if left_s > self._limit_s:
+        if untimed_s > self._limit_s:
             self._metrics.slow_applies += 1
-            self._line(left_s, lambda: {"request": f"put: {count} together", "response": ""})
+            self._log_slow_request(untimed_s, lambda: {"request": f"put: {count} together", "response": ""})
         if not count:
             return
-        mean_s = left_s / count
+        mean_s = untimed_s / count
         for op, failures in failed.items():
             count -= failures
             if op in REQUEST_TYPES:
-                self._apply_s.of(VERSION, REQUEST_TYPES[op], SUCCESS[False]).observe(mean_s, failures)
+                self._apply_s.labels(VERSION, REQUEST_TYPES[op], SUCCESS[False]).observe(mean_s, failures)
         if count:
             self._put_s.observe(mean_s, count)
 
     # reads
 
-    def read_together(self, came_s: float, began_s: float, read: int, txns: int, failed: Mapping[int, int]) -> bool:
+    def observe_read_batch(
+        self, arrived_at: float, started: float, read_count: int, txns: int, failed: Mapping[int, int]
+    ) -> bool:
         """Records a batch of short reads (ranges and transactions) and its failures by op.
 
-        They arrived at `came_s` and, after any wait for a read index, started at `began_s`. Returns whether they were
-        slow.
+        They arrived at `arrived_at` and, after any wait for a read index, started at `started`. Returns whether they
+        were slow.
         """
         now = self._now()
-        took_s = now - came_s
-        mean_s = (now - began_s) / read
+        took_s = now - arrived_at
+        mean_s = (now - started) / read_count
         if txns or failed:
-            for op, count in ((Op.RANGE, read - txns), (Op.TXN_READ, txns)):
+            for op, count in ((Op.RANGE, read_count - txns), (Op.TXN_READ, txns)):
                 failures = failed.get(op, 0)
                 if failures:
                     self._observe_read(op, False, took_s, mean_s, failures)
                 if count > failures:
                     self._observe_read(op, True, took_s, mean_s, count - failures)
         else:
-            self._short_range_s.observe(mean_s, read)
-            self._range_request_s.observe(took_s, read)
+            self._short_range_s.observe(mean_s, read_count)
+            self._range_request_s.observe(took_s, read_count)
         if took_s <= self._limit_s:
             return False
-        self._metrics.slow_applies += read
+        self._metrics.slow_applies += read_count
         return True
 
-    def read_alone(self, came_s: float, began_s: float, read: CompletedRead) -> None:
+    def observe_sliced_read(self, arrived_at: float, started: float, read: CompletedRead) -> None:
         """Records a completed sliced read."""
         now = self._now()
-        self._observe_read(read.op, not read.error, now - came_s, now - began_s, 1)
-        if now - came_s > self._limit_s:
+        self._observe_read(read.op, not read.error, now - arrived_at, now - started, 1)
+        if now - arrived_at > self._limit_s:
             self._metrics.slow_applies += 1
-            self.log_slow(came_s, (read,))
+            self.log_slow(arrived_at, (read,))
 
-    def log_slow(self, came_s: float, reads: Iterable[CompletedRead]) -> None:
-        """Logs slow reads."""
-        took_s = self._now() - came_s
+    def log_slow(self, arrived_at: float, reads: Iterable[CompletedRead]) -> None:
+        took_s = self._now() - arrived_at
         for read in reads:
-            self._line(took_s, partial(_read_fields, read))
+            self._log_slow_request(took_s, partial(_read_fields, read))
 
     def _observe_read(self, op: int, succeeded: bool, took_s: float, reading_s: float, count: int) -> None:
         if op in REQUEST_TYPES:
-            self._request_s.of(REQUEST_TYPES[op], SUCCESS[succeeded]).observe(took_s, count)
+            self._request_s.labels(REQUEST_TYPES[op], SUCCESS[succeeded]).observe(took_s, count)
         if op == Op.RANGE:
-            self._range_s.of(SUCCESS[succeeded]).observe(reading_s, count)
+            self._range_s.labels(SUCCESS[succeeded]).observe(reading_s, count)
 
-    def _line(self, took_s: float, about: Callable[[], dict[str, str]]) -> None:
+    def _log_slow_request(self, took_s: float, describe: Callable[[], dict[str, str]]) -> None:
         def fields() -> dict[str, str]:
             times = {"took": duration_text(took_s), "expected-duration": duration_text(self._limit_s)}
-            return times | {"prefix": ""} | about()
+            return times | {"prefix": ""} | describe()
 
-        self._lines.write("apply request took too long", fields)
+        self._slow_log.write("apply request took too long", fields)
 
 
-def _logged(op: int, body: bytes) -> str:
+def _format_request(op: int, body: bytes) -> str:
     """Formats an applied request as etcd logs it."""
-    if op not in LOGGED:
+    if op not in LOGGED_REQUESTS:
         return Op(op).name.lower()
-    name, message = LOGGED[op]
-    return f"{name}:<{message_text(message, body)}>"
+    name, message = LOGGED_REQUESTS[op]
+    return f"{name}:<{format_serialized_request(message, body)}>"
 
 
 def _read_fields(read: CompletedRead) -> dict[str, str]:
     response = f"size:{read.size_bytes or len(read.reply)}"
     if read.op == Op.RANGE:
-        prefix, request = "read-only range ", message_text(RangeRequest, read.request)
+        prefix, request = "read-only range ", format_serialized_request(RangeRequest, read.request)
         response = f"range_response_count:{range_count(read.reply)} {response}"
     elif read.op == Op.TXN_READ:
-        prefix, request = "read-only txn ", message_text(TxnRequest, read.request)
+        prefix, request = "read-only txn ", format_serialized_request(TxnRequest, read.request)
     else:
         prefix, request = f"read-only {Op(read.op).name.lower()} ", ""
     fields = {"prefix": prefix, "request": request}

@@ -17,8 +17,8 @@ from kvorum.errors import Code, Status
 from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
-from kvorum.node.links.hashes import read_reply
-from kvorum.node.links.requests import LINEARIZABLE, OWN, Op
+from kvorum.node.links.hashes import decode_hash_reply
+from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States
 from kvorum.node.start.peer_hashes import OtherMember, ask_peer
 from kvorum.pb.internal_pb2 import MembershipState
@@ -177,7 +177,7 @@ class MemberHashes:
     def own(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
         """See StoreHashes."""
         body = HashKVRequest().SerializeToString()
-        self._member.calls.read(_HashSink(done), 0, Op.HASH_KV, body, LINEARIZABLE if is_current else 0, OWN)
+        self._member.calls.read(_HashSink(done), 0, Op.HASH_KV, body, LINEARIZABLE if is_current else 0, INTERNAL_USER)
 
     def of_compactions(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
         """See StoreHashes. Empty if apply does not respond in time."""
@@ -186,7 +186,7 @@ class MemberHashes:
             found: Iterable[Sequence[int]] = states.get(Process.APPLY, {}).get("compaction_hashes", ())
             done([StoreHash(*numbers) for numbers in found])
 
-        self._states.ask({Process.APPLY}, on_states)
+        self._states.query({Process.APPLY}, on_states)
 
     def others(self, revision: int, done: Callable[[Told], None], keyspace_id: int = 0) -> None:
         """See StoreHashes. For a named keyspace, the caller logs a summary of the failures."""
@@ -227,7 +227,7 @@ class _HashSink:
         self._done = done
 
     def reply(self, _token: int, message: bytes) -> None:
-        self._done(read_reply(message))
+        self._done(decode_hash_reply(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
         self._done(Status(Code(code), text))
@@ -252,7 +252,9 @@ def raises_corrupt(member: Member, logger: Logger) -> Callable[[int], None]:
     def accuse(member_id: int) -> None:
         logger.warn("raising the CORRUPT alarm", member_id=f"{member_id:x}")
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=AlarmType.CORRUPT)
-        user = OWN if member.calls.with_users else b""  # a release without auth would stop at a record with a user
+        user = (
+            INTERNAL_USER if member.calls.with_users else b""
+        )  # a release without auth would stop at a record with a user
         member.calls.propose(_AlarmSink(logger), 0, Op.ALARM, request.SerializeToString(), user)
 
     return accuse

@@ -28,7 +28,7 @@ class GrpcLatency:
         return {"grpc_server_handling_seconds": self._seconds.snapshot()}
 
     def _timed(self, labels: tuple[str, ...], handler: GuardedHandler) -> GuardedHandler:
-        seconds = self._seconds.of(*labels)
+        seconds = self._seconds.labels(*labels)
         return timed(handler, self._now, lambda _sink, took_s: seconds.observe(took_s))
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from kvorum import errors
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_refused, pack_user
+from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_rejected_user, pack_user
 from kvorum.wire.routes import CancelReason
 
 
@@ -317,7 +317,9 @@ def identify(member: Member, caller: Caller, done: Callable[[bytes], None]) -> N
         done(user)
     else:
         assert caller.token is not None
-        member.tokens.ask(caller.token, lambda found: done(found if isinstance(found, bytes) else pack_refused(*found)))
+        member.tokens.ask(
+            caller.token, lambda found: done(found if isinstance(found, bytes) else pack_rejected_user(*found))
+        )
 
 
 class AuthRetrySink:

@@ -48,8 +48,8 @@ from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
-from kvorum.node.links.state import StateQueries, States, answer
-from kvorum.node.links.stats import MetricValues, add
+from kvorum.node.links.state import StateQueries, States, state_response
+from kvorum.node.links.stats import MetricValues, add_metric_values
 from kvorum.node.processes import event_loop
 from kvorum.node.processes.child import ChildContext, Listener, ListenerKind
 from kvorum.node.raft.cpu_pressure import CpuPressure
@@ -126,7 +126,7 @@ class FrontProcess:
         self.deliveries = new_deliveries(member, send=links.send)
         self.watches = WatchService(self.deliveries)
         self._side_thread = SideThread(loop)
-        ask = partial(links.send_control, Process.APPLY, Kind.BACKUP_ASK)
+        ask = partial(links.send_control, Process.APPLY, Kind.BACKUP_REQUEST)
         self._snapshots = Snapshots(member, ask, self._side_thread.run)
         member.knows_certificates = config.client_tls is not None and config.client_tls.client_cert_auth
         new_tokens = token_providers(config.auth_tokens, loop.call_later, self._side_thread.run)
@@ -302,8 +302,8 @@ class FrontProcess:
             kind = frame.kind
             if kind == Kind.STATE:
                 self.states.on_state(frame)
-            elif kind == Kind.STATE_ASK:
-                self.links.send_control(frame.sender, Kind.STATE, answer(frame, self._state()))
+            elif kind == Kind.STATE_REQUEST:
+                self.links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state()))
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(frame)
             elif kind == Kind.DEFRAGMENTING:
@@ -362,7 +362,7 @@ class FrontProcess:
                 os.sched_yield()
             for frame in frames:
                 links.consume(frame.sender, frame.kind, frame.end - frame.start)
-        return links.data_left
+        return links.has_more_data
 
     def _on_frame(self, frame: Frame, is_alone: bool) -> None:
         if frame.kind == Kind.REPLIES:
@@ -383,7 +383,7 @@ class FrontProcess:
         """See Shell."""
         oldest_s = self.calls.oldest_proposal_s
         if oldest_s is not None and time.monotonic() - oldest_s > self.member.limits.request_timeout_s / 2:
-            self.states.ask({Process.RAFT}, self._on_raft_state)
+            self.states.query({Process.RAFT}, self._on_raft_state)
         self.calls.expire()
         self._announcement.go_on()
         self._flush()
@@ -529,7 +529,7 @@ class FrontProcess:
             routes.append(self._gateway.routes)
         for counts in routes:
             for name, figure in grpc_metrics(counts).items():
-                figures[name] = add(figures[name], figure) if name in figures else figure
+                figures[name] = add_metric_values(figures[name], figure) if name in figures else figure
         return {"metrics": figures}
 
 
@@ -564,7 +564,7 @@ def main(child: ChildContext) -> None:
             (Process.WATCH, Kind.DELIVERIES),
             (Process.WATCH, Kind.KEYSPACE_DELIVERIES),
         ):
-            links.open(sender, kind)
+            links.open_inlet(sender, kind)
         return FrontProcess(child, links, logger, fail)
 
     event_loop.run(child, build)

@@ -1,4 +1,4 @@
-"""Wire format of the EVENTS stream (apply to watch) and of WATCH_ASK requests (watch to apply).
+"""Wire format of the EVENTS stream (apply to watch) and of WATCH_REQUEST frames (watch to apply).
 
 An EVENTS frame holds items in revision order:
 
@@ -44,21 +44,21 @@ class Revision(NamedTuple):
 class Marker(NamedTuple):
     """A sync point: all requested events up to `revision` precede it."""
 
-    ask: int
+    request_id: int
     revision: int
     compacted: int
-    with_users: bool = False
+    auth_enabled: bool = False
     """Whether authentication was enabled at this marker."""
 
 
 class History(NamedTuple):
-    """The events of [start, end]; none if `refused`, which means that `start` is compacted."""
+    """The events of [start, end]; none if `is_compacted`, which means that `start` is compacted."""
 
-    ask: int
+    request_id: int
     start: int
     end: int
     compacted: int
-    refused: bool
+    is_compacted: bool
     revisions: list[RevisionChanges]
     error: str = ""
     """Why the store could not read them."""
@@ -75,14 +75,14 @@ NO_VALUE: Final = 0xFFFF_FFFF
 
 _ITEM: Final = struct.Struct("<BBxxIQ")  # type, flags, length of the body, revision
 _CHANGE: Final = struct.Struct("<BIII")  # is_delete, lengths of key, KeyValue, previous KeyValue (or NO_VALUE)
-_LONE: Final = struct.Struct("<BBxxIQBIII")  # an item with one change
-_MARKER: Final = struct.Struct("<Qq")  # ask, compacted revision
-_HISTORY: Final = struct.Struct("<QQq")  # ask, start, compacted revision
-_PAST: Final = struct.Struct("<QI")  # revision, length of its changes
+_SINGLE_CHANGE_ITEM: Final = struct.Struct("<BBxxIQBIII")  # an item with one change
+_MARKER: Final = struct.Struct("<Qq")  # request ID, compacted revision
+_HISTORY: Final = struct.Struct("<QQq")  # request ID, start, compacted revision
+_PAST_REVISION: Final = struct.Struct("<QI")  # revision, length of its changes
 _GAP: Final = struct.Struct("<Q")
 
 _HAS_PREV: Final = 1
-_REFUSED: Final = 2
+_COMPACTED: Final = 2
 _AUTH_ENABLED: Final = 4
 _FAILED: Final = 8
 
@@ -94,20 +94,25 @@ def encode_revision(revision: int, changes: list[Change], with_prev: bool) -> by
         is_delete, key, kv, prev = changes[0]
         size = 13 + len(key) + len(kv)
         if not with_prev:
-            return _LONE.pack(1, 0, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
+            return _SINGLE_CHANGE_ITEM.pack(1, 0, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
         if prev is None:
-            return _LONE.pack(1, 1, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
+            return _SINGLE_CHANGE_ITEM.pack(1, 1, size, revision, is_delete, len(key), len(kv), NO_VALUE) + key + kv
         return b"".join(
-            (_LONE.pack(1, 1, size + len(prev), revision, is_delete, len(key), len(kv), len(prev)), key, kv, prev)
+            (
+                _SINGLE_CHANGE_ITEM.pack(1, 1, size + len(prev), revision, is_delete, len(key), len(kv), len(prev)),
+                key,
+                kv,
+                prev,
+            )
         )
     body = _encode_changes(changes, with_prev)
     return _ITEM.pack(Item.REVISION, _HAS_PREV if with_prev else 0, len(body), revision) + body
 
 
-def encode_marker(ask: int, revision: int, compacted: int, with_users: bool = False) -> bytes:
+def encode_marker(request_id: int, revision: int, compacted: int, auth_enabled: bool = False) -> bytes:
     """A MARKER item."""
-    flags = _AUTH_ENABLED if with_users else 0
-    return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(ask, compacted)
+    flags = _AUTH_ENABLED if auth_enabled else 0
+    return _ITEM.pack(Item.MARKER, flags, _MARKER.size, revision) + _MARKER.pack(request_id, compacted)
 
 
 def encode_gap(start: int, end: int) -> bytes:
@@ -116,20 +121,20 @@ def encode_gap(start: int, end: int) -> bytes:
 
 
 def encode_history(
-    ask: int, start: int, end: int, compacted: int, revisions: list[RevisionChanges] | None, with_prev: bool
+    request_id: int, start: int, end: int, compacted: int, revisions: list[RevisionChanges] | None, with_prev: bool
 ) -> bytes:
     """A HISTORY item for [start, end]; `revisions` is None when `start` is compacted."""
-    parts = [_HISTORY.pack(ask, start, compacted)]
+    parts = [_HISTORY.pack(request_id, start, compacted)]
     for revision, changes in revisions or ():
         body = _encode_changes(changes, with_prev)
-        parts += (_PAST.pack(revision, len(body)), body)
+        parts += (_PAST_REVISION.pack(revision, len(body)), body)
     body = b"".join(parts)
-    return _ITEM.pack(Item.HISTORY, _REFUSED if revisions is None else 0, len(body), end) + body
+    return _ITEM.pack(Item.HISTORY, _COMPACTED if revisions is None else 0, len(body), end) + body
 
 
-def encode_history_error(ask: int, start: int, compacted: int, error: str) -> bytes:
+def encode_history_error(request_id: int, start: int, compacted: int, error: str) -> bytes:
     """A HISTORY item for revisions that the store cannot read."""
-    body = _HISTORY.pack(ask, start, compacted) + error.encode()
+    body = _HISTORY.pack(request_id, start, compacted) + error.encode()
     return _ITEM.pack(Item.HISTORY, _FAILED, len(body), 0) + body
 
 
@@ -143,59 +148,59 @@ def _encode_changes(changes: list[Change], with_prev: bool) -> bytes:
     return b"".join(parts)
 
 
-def _decode_changes(data: bytes, at: int, end: int) -> list[Change]:
+def _decode_changes(data: bytes, offset: int, end: int) -> list[Change]:
     changes: list[Change] = []
     unpack = _CHANGE.unpack_from
-    while at < end:
-        is_delete, key_bytes, kv_bytes, prev_bytes = unpack(data, at)
-        kv_at = at + 13 + key_bytes
+    while offset < end:
+        is_delete, key_bytes, kv_bytes, prev_bytes = unpack(data, offset)
+        kv_at = offset + 13 + key_bytes
         prev_at = kv_at + kv_bytes
         prev = None
-        after = prev_at
+        change_end = prev_at
         if prev_bytes != NO_VALUE:
-            after += prev_bytes
-            prev = data[prev_at:after]
-        changes.append((is_delete == 1, data[at + 13 : kv_at], data[kv_at:prev_at], prev))
-        at = after
-    assert at == end, "changes are not as long as they say"
+            change_end += prev_bytes
+            prev = data[prev_at:change_end]
+        changes.append((is_delete == 1, data[offset + 13 : kv_at], data[kv_at:prev_at], prev))
+        offset = change_end
+    assert offset == end, "changes are not as long as they say"
     return changes
 
 
-def decode(data: bytes, at: int = 0) -> Iterator[Revision | Marker | History | Gap]:
-    """The items of a frame, from offset `at` to its end."""
+def decode_items(data: bytes, offset: int = 0) -> Iterator[Revision | Marker | History | Gap]:
+    """The items of a frame, from offset `offset` to its end."""
     total = len(data)
     unpack = _ITEM.unpack_from
-    while at < total:
-        kind, flags, size, revision = unpack(data, at)
-        at += 16
-        end = at + size
+    while offset < total:
+        kind, flags, size, revision = unpack(data, offset)
+        offset += 16
+        end = offset + size
         if kind == 1:
-            yield Revision(revision, flags == 1, _decode_changes(data, at, end), size)
+            yield Revision(revision, flags == 1, _decode_changes(data, offset, end), size)
         elif kind == Item.MARKER:
-            ask, compacted = _MARKER.unpack_from(data, at)
-            yield Marker(ask, revision, compacted, flags == _AUTH_ENABLED)
+            request_id, compacted = _MARKER.unpack_from(data, offset)
+            yield Marker(request_id, revision, compacted, flags == _AUTH_ENABLED)
         elif kind == Item.HISTORY:
-            ask, start, compacted = _HISTORY.unpack_from(data, at)
-            at += _HISTORY.size
+            request_id, start, compacted = _HISTORY.unpack_from(data, offset)
+            offset += _HISTORY.size
             revisions: list[RevisionChanges] = []
-            error = data[at:end].decode() if flags == _FAILED else ""
-            while at < end and not error:
-                past, length = _PAST.unpack_from(data, at)
-                at += _PAST.size
-                revisions.append((past, _decode_changes(data, at, at + length)))
-                at += length
-            yield History(ask, start, revision, compacted, flags == _REFUSED, revisions, error)
+            error = data[offset:end].decode() if flags == _FAILED else ""
+            while offset < end and not error:
+                past, length = _PAST_REVISION.unpack_from(data, offset)
+                offset += _PAST_REVISION.size
+                revisions.append((past, _decode_changes(data, offset, offset + length)))
+                offset += length
+            yield History(request_id, start, revision, compacted, flags == _COMPACTED, revisions, error)
         else:
             assert kind == Item.GAP, f"an item of the event stream has kind {kind}"
-            (start,) = _GAP.unpack_from(data, at)
+            (start,) = _GAP.unpack_from(data, offset)
             yield Gap(start, revision)
-        at = end
+        offset = end
 
 
 class MarkerRequest(NamedTuple):
     """A request for a MARKER. It also selects whether events and previous values are sent afterwards."""
 
-    ask: int
+    request_id: int
     want_events: bool
     want_prev: bool
 
@@ -203,7 +208,7 @@ class MarkerRequest(NamedTuple):
 class HistoryRequest(NamedTuple):
     """A request for HISTORY from revision `start`. `ranges` are (key, range_end) as in the API; None means all keys."""
 
-    ask: int
+    request_id: int
     start: int
     max_bytes: int
     max_rows: int
@@ -211,37 +216,37 @@ class HistoryRequest(NamedTuple):
     ranges: tuple[tuple[bytes, bytes], ...] | None
 
 
-_MARKER_ASK: Final = struct.Struct("<BQ??")
-_HISTORY_ASK: Final = struct.Struct("<BQQII?H")
+_MARKER_REQUEST: Final = struct.Struct("<BQ??")
+_HISTORY_REQUEST: Final = struct.Struct("<BQQII?H")
 _RANGE: Final = struct.Struct("<II")
 _ALL_KEYS: Final = 0xFFFF
 
 
-def encode_ask(ask: MarkerRequest | HistoryRequest) -> bytes:
-    """The payload of a WATCH_ASK frame."""
-    if isinstance(ask, MarkerRequest):
-        return _MARKER_ASK.pack(Item.MARKER, *ask)
-    *fields, ranges = ask
-    parts = [_HISTORY_ASK.pack(Item.HISTORY, *fields, _ALL_KEYS if ranges is None else len(ranges))]
+def encode_request(request: MarkerRequest | HistoryRequest) -> bytes:
+    """The payload of a WATCH_REQUEST frame."""
+    if isinstance(request, MarkerRequest):
+        return _MARKER_REQUEST.pack(Item.MARKER, *request)
+    *fields, ranges = request
+    parts = [_HISTORY_REQUEST.pack(Item.HISTORY, *fields, _ALL_KEYS if ranges is None else len(ranges))]
     for key, range_end in ranges or ():
         parts += (_RANGE.pack(len(key), len(range_end)), key, range_end)
     return b"".join(parts)
 
 
-def decode_ask(data: bytes, at: int = 0) -> MarkerRequest | HistoryRequest:
-    """Reads the payload of a WATCH_ASK frame, which begins at offset `at`."""
-    if data[at] == Item.MARKER:
-        _, ask, want_events, want_prev = _MARKER_ASK.unpack_from(data, at)
-        return MarkerRequest(ask, want_events, want_prev)
-    kind, ask, start, max_bytes, max_rows, want_prev, count = _HISTORY_ASK.unpack_from(data, at)
+def decode_request(data: bytes, offset: int = 0) -> MarkerRequest | HistoryRequest:
+    """Reads the payload of a WATCH_REQUEST frame, which begins at offset `offset`."""
+    if data[offset] == Item.MARKER:
+        _, request_id, want_events, want_prev = _MARKER_REQUEST.unpack_from(data, offset)
+        return MarkerRequest(request_id, want_events, want_prev)
+    kind, request_id, start, max_bytes, max_rows, want_prev, count = _HISTORY_REQUEST.unpack_from(data, offset)
     assert kind == Item.HISTORY, f"watch asked for something of kind {kind}"
     if count == _ALL_KEYS:
-        return HistoryRequest(ask, start, max_bytes, max_rows, want_prev, None)
-    at += _HISTORY_ASK.size
+        return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, None)
+    offset += _HISTORY_REQUEST.size
     ranges: list[tuple[bytes, bytes]] = []
     for _ in range(count):
-        key_bytes, end_bytes = _RANGE.unpack_from(data, at)
-        at += _RANGE.size
-        ranges.append((data[at : at + key_bytes], data[at + key_bytes : at + key_bytes + end_bytes]))
-        at += key_bytes + end_bytes
-    return HistoryRequest(ask, start, max_bytes, max_rows, want_prev, tuple(ranges))
+        key_bytes, end_bytes = _RANGE.unpack_from(data, offset)
+        offset += _RANGE.size
+        ranges.append((data[offset : offset + key_bytes], data[offset + key_bytes : offset + key_bytes + end_bytes]))
+        offset += key_bytes + end_bytes
+    return HistoryRequest(request_id, start, max_bytes, max_rows, want_prev, tuple(ranges))

@@ -38,11 +38,11 @@ class Kind(IntEnum):
     FORWARDS = 9  # front -> raft -> (the leader's raft) -> apply: reads that only the leader can serve
     FORWARD_REPLIES = 10  # apply -> raft -> (the origin's raft), which sends its front REPLIES
     PIECES = 11  # apply -> front: large replies, one chunk per frame
-    AHEAD = 12  # raft -> apply: entries to execute speculatively during their WAL sync
-    KEPT = 13  # raft -> apply: the entry is synced
-    ANSWERS = 14  # apply -> raft: responses to forward once the speculative entry is synced
-    ANSWERED = 15  # raft -> apply: the entry is synced and its responses were forwarded
-    KEPT_ASK = 16  # apply -> raft: requests KEPT or ANSWERED for this entry
+    SPECULATIVE_ENTRIES = 12  # raft -> apply: entries to execute speculatively during their WAL sync
+    SYNCED = 13  # raft -> apply: the entry is synced
+    DEFERRED_REPLIES = 14  # apply -> raft: responses to forward once the speculative entry is synced
+    SYNCED_AND_REPLIED = 15  # raft -> apply: the entry is synced and its responses were forwarded
+    SYNC_QUERY = 16  # apply -> raft: requests SYNCED or SYNCED_AND_REPLIED for this entry
     KEYSPACE_EVENTS = 17  # apply -> watch: EVENTS of named keyspaces, in SECTIONs; an empty one: no such keyspace
     KEYSPACE_WATCHES = 18  # front -> watch: SECTIONs by scope: a keyspace ID, then WATCHES; an empty one closes it
     KEYSPACE_DELIVERIES = 19  # watch -> front: DELIVERIES in SECTIONs by scope
@@ -51,21 +51,21 @@ class Kind(IntEnum):
     APPLIED = 33  # apply -> raft: the store's position at startup
     LEADERSHIP = 34  # raft -> apply, front: term, leader, and the conditions for serving reads
     FLUSHED = 35  # apply -> raft: the index up to which the store is on disk
-    WATCH_ASK = 36  # watch -> apply: a marker or a slice of history
-    STATE_ASK = 37  # front -> anyone: counters and state for Status and metrics
-    STATE = 38  # anyone -> front
-    SERVING = 39  # apply -> front: the store has caught up, reads may be answered
+    WATCH_REQUEST = 36  # watch -> apply: a marker or a slice of history
+    STATE_REQUEST = 37  # front -> any process: counters and state for Status and metrics
+    STATE = 38  # any process -> front
+    SERVING = 39  # apply -> front: the store has caught up, reads may be served
     PROGRESS = 40  # apply -> raft: the last entry executed
-    READ_ASK = 41  # apply -> raft: a ReadIndex request
+    READ_INDEX_REQUEST = 41  # apply -> raft: a ReadIndex request
     READ_INDEX = 42  # raft -> apply: its response
-    LEADING = 43  # raft -> apply: a quorum confirmed that this member leads
+    LEADER_CONFIRMED = 43  # raft -> apply: a quorum confirmed that this member leads
     MEMBERS = 44  # apply -> raft, front: MembershipState, after each change
     GRANT_RETURNED = 45  # apply -> raft: acknowledges that the grant of local reads is revoked
-    CHECKPOINT_ASK = 46  # raft -> apply: a follower needs a snapshot
+    CHECKPOINT_REQUEST = 46  # raft -> apply: a follower needs a snapshot
     CHECKPOINT = 47  # apply -> raft: the checkpoint's path
-    BACKUP_ASK = 48  # front -> apply: a client wants a snapshot
+    BACKUP_REQUEST = 48  # front -> apply: a client wants a snapshot
     BACKUP = 49  # apply -> front: the backup file's path
-    KEYSPACE_WATCH_ASK = 50  # watch -> apply: WATCH_ASKs of named keyspaces, in SECTIONs
+    KEYSPACE_WATCH_REQUEST = 50  # watch -> apply: WATCH_REQUESTs of named keyspaces, in SECTIONs
     DISK_PRESSURE = 58  # apply -> raft: the store needs the WAL's disk space, or no longer does
     FLUSH_REQUEST = 59  # raft -> apply: flush the store, so that WAL segments can be deleted
     DEFRAGMENTING = 60  # apply -> front: defragmentation started or finished (feature-gated)
@@ -86,12 +86,12 @@ class Frame(NamedTuple):
     number: int = 0
 
 
-def pack(sender: int, kind: int, start: int, payload: bytes, number: int = 0) -> bytes:
+def pack_frame(sender: int, kind: int, start: int, payload: bytes, number: int = 0) -> bytes:
     """The bytes of a frame whose payload begins at position `start` of its stream."""
     return HEADER.pack(sender, kind, number, start, start + len(payload)) + payload
 
 
-def unpack(data: bytes) -> Frame:
+def unpack_frame(data: bytes) -> Frame:
     """Reads a frame's header. The peers are processes of this member, so damage is a broken invariant."""
     sender, kind, number, start, end = HEADER.unpack_from(data)
     assert end - start == len(data) - HEADER_BYTES, "a frame between processes is not as long as it says"
@@ -99,36 +99,36 @@ def unpack(data: bytes) -> Frame:
 
 
 APPLIED: Final = struct.Struct("<QQ")  # raft index and term of the store's cursor; a MembershipState follows
-LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, solo reads granted
+LEADERSHIP: Final = struct.Struct("<QQQ?")  # term, leader's member id, last index to catch up with, local reads granted
 FLUSHED: Final = struct.Struct("<Q")  # raft index
 DISK_PRESSURE: Final = struct.Struct("<?")
 FLUSH_REQUEST: Final = struct.Struct("<Q")  # the raft index that the flush must cover
 SERVING: Final = struct.Struct("<Q?B")  # store revision, whether authentication is enabled, catalog state
-STATE_ASK: Final = struct.Struct("<Q")  # request number; a STATE frame repeats it before its JSON
+STATE_REQUEST: Final = struct.Struct("<Q")  # request number; a STATE frame repeats it before its JSON
 PROGRESS: Final = struct.Struct("<Q")  # raft index
-READ_ASK: Final = struct.Struct("<Q")  # request number, unique within a generation
+READ_INDEX_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation
 READ_INDEX: Final = struct.Struct("<QQ")  # request number, raft index
-LEADING: Final = struct.Struct("<Qd")  # term, leader lease expiry in monotonic seconds
+LEADER_CONFIRMED: Final = struct.Struct("<Qd")  # term, leader lease expiry in monotonic seconds
 GRANT_RETURNED: Final = struct.Struct("<Q")  # term
-CHECKPOINT_ASK: Final = struct.Struct("<Q")  # request number, unique within a generation
+CHECKPOINT_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation
 CHECKPOINT: Final = struct.Struct("<QQQI")
 """Request number, the checkpoint's Raft index and term, and the length of the path that follows, before a
 MembershipState. Index 0 means failure, and the error text follows instead."""
-BACKUP_ASK: Final = struct.Struct("<QQ")  # request number, unique per front and generation; keyspace ID or 0
+BACKUP_REQUEST: Final = struct.Struct("<QQ")  # request number, unique per front and generation; keyspace ID or 0
 BACKUP: Final = struct.Struct("<Q?")
 """Request number and success. Followed by the path, which the front unlinks, or by the error text."""
 DEFRAGMENTING: Final = struct.Struct("<?")  # whether it is in progress
-KEPT: Final = struct.Struct("<Q")  # of KEPT, ANSWERED and KEPT_ASK: raft index of the entry
-ANSWERS: Final = struct.Struct("<QQ?")
-"""Raft index of the entry; the front, whose REPLIES follow; whether apply waits for ANSWERED."""
+SYNCED: Final = struct.Struct("<Q")  # of SYNCED, SYNCED_AND_REPLIED and SYNC_QUERY: raft index of the entry
+DEFERRED_REPLIES: Final = struct.Struct("<QQ?")
+"""Raft index of the entry; the front, whose REPLIES follow; whether apply waits for SYNCED_AND_REPLIED."""
 FORWARD: Final = struct.Struct("<QQQ")  # FORWARDS and FORWARD_REPLIES: originating member, incarnation, front
 ENTRY_HEADER: Final = struct.Struct("<QQBxxxI")  # per entry: index, term, type, data length
 SECTION: Final = struct.Struct("<QI")  # a keyspace's ID or a front's scope, and the length of its payload
 
 
-def sections(data: bytes, at: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
+def iter_sections(data: bytes, offset: int = HEADER_BYTES) -> Iterator[tuple[int, bytes]]:
     """The number and payload of each SECTION of a frame."""
-    while at < len(data):
-        keyspace_id, length = SECTION.unpack_from(data, at)
-        at += SECTION.size + length
-        yield keyspace_id, data[at - length : at]
+    while offset < len(data):
+        keyspace_id, length = SECTION.unpack_from(data, offset)
+        offset += SECTION.size + length
+        yield keyspace_id, data[offset - length : offset]

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 import zmq
 
-from kvorum.node.links.frames import Frame, Kind, pack, unpack
+from kvorum.node.links.frames import Frame, Kind, pack_frame, unpack_frame
 
 DATAGRAM_BYTES: Final = 120 << 10
 """Larger frames use the queue: for such batches a wake-up is negligible. Each receive allocates this much, so it stays
@@ -22,7 +22,7 @@ below glibc's 128 KiB mmap threshold."""
 MAX_FRAMES: Final = 256
 """Frames per read, to keep loop iterations short."""
 
-AWAITED: Final = frozenset({Kind.AHEAD, Kind.ANSWERS})
+LATENCY_CRITICAL: Final = frozenset({Kind.SPECULATIVE_ENTRIES, Kind.DEFERRED_REPLIES})
 """Latency-critical frames: the sender or a client is waiting, so reading stops after one of them."""
 
 
@@ -70,57 +70,59 @@ class Inbox:
     def __init__(self, queue: QueueIn, datagrams: DatagramsIn) -> None:
         self._queue = queue
         self._datagrams = datagrams
-        self._next: dict[int, int] = {}  # sender -> next expected frame number
-        self._early: dict[tuple[int, int], Frame] = {}  # out-of-order frames by (sender, number)
-        self.left = False
+        self._next_numbers: dict[int, int] = {}  # sender -> next expected frame number
+        self._out_of_order: dict[tuple[int, int], Frame] = {}  # out-of-order frames by (sender, number)
+        self.has_more_queued = False
         """The queue may hold more: read it again without waiting."""
 
-    def read(self, *, queued: bool) -> list[Frame]:
-        """Returns the available frames, skipping the ZeroMQ queue unless `queued`. Stops reading datagrams after an
-        `AWAITED` frame.
+    def read(self, *, read_queue: bool) -> list[Frame]:
+        """Returns the available frames, skipping the ZeroMQ queue unless `read_queue`. Stops reading datagrams after an
+        `LATENCY_CRITICAL` frame.
 
         Polling an empty queue costs 3 us, or 10 us just after a wake-up.
         """
         frames: list[Frame] = []
         datagrams = self._datagrams
-        has_more = not queued or datagrams.has_more()  # if not the queue, a datagram caused the wake-up
+        has_more = not read_queue or datagrams.has_more()  # if not the queue, a datagram caused the wake-up
         while has_more:
             try:
                 datagram = datagrams.recv(DATAGRAM_BYTES)
             except BlockingIOError:
                 break  # already consumed together with the queue
-            frame = unpack(datagram)
-            self._take(frame, frames)
-            has_more = frame.kind not in AWAITED and len(frames) < MAX_FRAMES and datagrams.has_more()
-        if queued:
-            self.left = self._read_queue(frames)
+            frame = unpack_frame(datagram)
+            self._accept(frame, frames)
+            has_more = frame.kind not in LATENCY_CRITICAL and len(frames) < MAX_FRAMES and datagrams.has_more()
+        if read_queue:
+            self.has_more_queued = self._read_queue(frames)
         return frames
 
     def _read_queue(self, frames: list[Frame]) -> bool:
         receive = self._queue.recv
         try:
             for _ in range(MAX_FRAMES):
-                self._take(unpack(receive(zmq.NOBLOCK)), frames)
+                self._accept(unpack_frame(receive(zmq.NOBLOCK)), frames)
         except zmq.Again:
             return False
         return True
 
-    def _take(self, frame: Frame, frames: list[Frame]) -> None:
+    def _accept(self, frame: Frame, frames: list[Frame]) -> None:
         sender, number = frame.sender, frame.number
-        if number != self._next.get(sender, 0):
-            assert number > self._next.get(sender, 0), f"frame {number} came again, or has the number of another"
-            self._early[sender, number] = frame
+        if number != self._next_numbers.get(sender, 0):
+            assert number > self._next_numbers.get(sender, 0), (
+                f"frame {number} came again, or has the number of another"
+            )
+            self._out_of_order[sender, number] = frame
             return
         frames.append(frame)
-        self._next[sender] = number + 1
-        if self._early:
-            self._take_early(sender, number + 1, frames)
+        self._next_numbers[sender] = number + 1
+        if self._out_of_order:
+            self._accept_buffered(sender, number + 1, frames)
 
-    def _take_early(self, sender: int, due: int, frames: list[Frame]) -> None:
-        while (frame := self._early.pop((sender, due), None)) is not None:
+    def _accept_buffered(self, sender: int, expected: int, frames: list[Frame]) -> None:
+        while (frame := self._out_of_order.pop((sender, expected), None)) is not None:
             frames.append(frame)
-            due += 1
-        self._next[sender] = due
+            expected += 1
+        self._next_numbers[sender] = expected
 
     def close(self) -> None:
         """Discards unread frames."""
@@ -139,7 +141,7 @@ class Sender:
 
     def send(self, kind: int, start: int, payload: bytes) -> None:
         """Sends one frame, and never blocks."""
-        frame = pack(self._sender, kind, start, payload, self._number)
+        frame = pack_frame(self._sender, kind, start, payload, self._number)
         self._number += 1
         if len(frame) <= DATAGRAM_BYTES:
             try:
@@ -156,7 +158,7 @@ class Sender:
         self._datagrams.close()
 
 
-class BoundDatagrams:
+class DatagramReceiver:
     """`DatagramsIn`, bound at `path`."""
 
     def __init__(self, path: str) -> None:
@@ -169,16 +171,14 @@ class BoundDatagrams:
         self._poll.register(self._socket, select.EPOLLIN)
 
     def has_more(self) -> bool:
-        """See DatagramsIn."""
         return bool(self._poll.poll(0, 1))
 
     def close(self) -> None:
-        """See DatagramsIn."""
         self._poll.close()
         self._socket.close()
 
 
-class Datagrams:
+class DatagramSender:
     """`DatagramsOut` to the socket at `path`, which may be bound later."""
 
     def __init__(self, path: str) -> None:
@@ -194,5 +194,4 @@ class Datagrams:
         return self._socket.send(data)
 
     def close(self) -> None:
-        """Closes the socket."""
         self._socket.close()

@@ -30,7 +30,7 @@ class Outlet:
         self.position = 0
         self.granted = granted
 
-    def open(self) -> bool:
+    def has_credit(self) -> bool:
         """Whether a frame may be sent now."""
         return self.position < self.granted
 
@@ -50,14 +50,14 @@ class Outlet:
 class Inlet:
     """The receiving end of a stream: asserts continuity and decides when to grant credit."""
 
-    __slots__ = ("consumed", "due", "granted", "position", "window_bytes")
+    __slots__ = ("consumed", "granted", "next_grant_at", "position", "window_bytes")
 
     def __init__(self, window_bytes: int = WINDOW_BYTES) -> None:
         self.window_bytes = window_bytes
         self.position = 0
         self.consumed = 0
         self.granted = 0
-        self.due = 0
+        self.next_grant_at = 0
         """The consumed total at which the next grant is due."""
 
     def accept(self, start: int, end: int) -> None:
@@ -71,13 +71,13 @@ class Inlet:
         self.consumed += size_bytes
         assert self.consumed <= self.position, "more was consumed than arrived"
 
-    def grant(self) -> int | None:
+    def next_grant(self) -> int | None:
         """The total to grant now, or None while at least half a window is still open (so grants stay few)."""
         total = self.consumed + self.window_bytes
-        if self.consumed < self.due:
+        if self.consumed < self.next_grant_at:
             return None
         self.granted = total
-        self.due = self.consumed + self.window_bytes // 2 + 1
+        self.next_grant_at = self.consumed + self.window_bytes // 2 + 1
         return total
 
 
@@ -93,7 +93,7 @@ class Streams(Protocol):
     def send_control(self, to: int, kind: int, payload: bytes) -> None:
         """Sends one control frame."""
 
-    def open(self, sender: int, kind: int) -> None:
+    def open_inlet(self, sender: int, kind: int) -> None:
         """Grants the first window of a stream that this process receives."""
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:

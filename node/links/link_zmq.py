@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import zmq
 
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind
-from kvorum.node.links.inbox import BoundDatagrams, Datagrams, Inbox, Sender
+from kvorum.node.links.inbox import DatagramReceiver, DatagramSender, Inbox, Sender
 from kvorum.node.links.link import PIECES_WINDOW_BYTES, UNBOUNDED, WINDOW_BYTES, Inlet, Outlet
 from kvorum.runtime.lifeline import Lifeline
 
@@ -24,10 +24,10 @@ CREDIT: Final = struct.Struct("<BxxxxxxxQ")  # kind of the stream, bytes granted
 RECONNECT_MS: Final = 5
 """A process may connect before its peer binds; ZeroMQ's default of 100 ms would delay every start."""
 
-CREDITED: Final = frozenset(
+FLOW_CONTROLLED: Final = frozenset(
     {
         Kind.ENTRIES,
-        Kind.AHEAD,
+        Kind.SPECULATIVE_ENTRIES,
         Kind.REPLIES,
         Kind.PIECES,
         Kind.EVENTS,
@@ -41,11 +41,11 @@ CREDITED: Final = frozenset(
 MAX_EVENTS: Final = 5
 """The descriptors of a `BlockingReader`. By default each poll would allocate room for 1,023."""
 
-DATAGRAMS: Final = "g"
+DATAGRAM_SUFFIX: Final = "g"
 """The name suffix of an inbox's datagram socket."""
 
 
-def address(run_dir: str, process: int, control: bool) -> str:
+def inbox_path(run_dir: str, process: int, control: bool) -> str:
     """Where a process's inbox is bound; short, since a socket's path may have 107 bytes at most."""
     return f"{run_dir}/{process}{'c' if control else 'd'}"
 
@@ -74,9 +74,9 @@ class Links:
         for peer in peers:
             self._out[peer] = self._connect(run_dir, peer, control=False)
             self._out_control[peer] = self._connect(run_dir, peer, control=True)
-        self._begin()
+        self._init_streams()
 
-    def _begin(self) -> None:
+    def _init_streams(self) -> None:
         self._outlets: dict[tuple[int, int], Outlet] = {}
         self._inlets: dict[tuple[int, int], Inlet] = {}
 
@@ -89,23 +89,23 @@ class Links:
         return socket
 
     def _bind(self, run_dir: str, process: int, *, control: bool) -> tuple[Inbox, Descriptors]:
-        path = address(run_dir, process, control)
+        path = inbox_path(run_dir, process, control)
         queue = self._socket(zmq.PULL)
         queue.bind(f"ipc://{path}")
-        datagrams = BoundDatagrams(path + DATAGRAMS)
+        datagrams = DatagramReceiver(path + DATAGRAM_SUFFIX)
         return Inbox(queue, datagrams), Descriptors(datagrams.fileno(), int(queue.getsockopt(zmq.FD)))
 
     def _connect(self, run_dir: str, peer: int, *, control: bool) -> Sender:
-        path = address(run_dir, peer, control)
+        path = inbox_path(run_dir, peer, control)
         queue = self._socket(zmq.PUSH)
         queue.connect(f"ipc://{path}")
-        return Sender(self.process, queue, Datagrams(path + DATAGRAMS))
+        return Sender(self.process, queue, DatagramSender(path + DATAGRAM_SUFFIX))
 
     def outlet(self, to: int, kind: int) -> Outlet:
         """The sending end of the stream of `kind` to `to`."""
         outlet = self._outlets.get((to, kind))
         if outlet is None:
-            outlet = self._outlets[to, kind] = Outlet(0 if kind in CREDITED else UNBOUNDED)
+            outlet = self._outlets[to, kind] = Outlet(0 if kind in FLOW_CONTROLLED else UNBOUNDED)
         return outlet
 
     def inlet(self, sender: int, kind: int) -> Inlet:
@@ -124,7 +124,7 @@ class Links:
         """Sends one control frame. These have no credit: each is small, and sent once per event of its kind."""
         self._out_control[to].send(kind, 0, payload)
 
-    def open(self, sender: int, kind: int) -> None:
+    def open_inlet(self, sender: int, kind: int) -> None:
         """Grants the first window of a stream this process receives."""
         self._grant(sender, kind, self.inlet(sender, kind))
 
@@ -132,22 +132,22 @@ class Links:
         """Marks payload bytes of a stream as processed, and grants more credit when due."""
         inlet = self._inlets[sender, kind]
         inlet.consume(size_bytes)
-        if inlet.consumed >= inlet.due:
+        if inlet.consumed >= inlet.next_grant_at:
             self._grant(sender, kind, inlet)
 
     def _grant(self, sender: int, kind: int, inlet: Inlet) -> None:
-        total = inlet.grant()
+        total = inlet.next_grant()
         if total is not None:
             self.send_control(sender, Kind.CREDIT, CREDIT.pack(kind, total))
 
     @property
-    def data_left(self) -> bool:
+    def has_more_data(self) -> bool:
         """Whether to call `receive` again without waiting."""
-        return self._data.left
+        return self._data.has_more_queued
 
     def receive(self, *, queued: bool = True) -> list[Frame]:
         """Returns the available data frames (only datagrams unless `queued`) and asserts continuity."""
-        frames = self._data.read(queued=queued)
+        frames = self._data.read(read_queue=queued)
         for sender, kind, start, end, _, _ in frames:
             inlet = self._inlets.get((sender, kind)) or self.inlet(sender, kind)
             inlet.accept(start, end)
@@ -155,16 +155,16 @@ class Links:
 
     def receive_control(self, *, queued: bool = True) -> list[Frame]:
         """As `receive`, for control frames. Credit frames are consumed here."""
-        others: list[Frame] = []
+        frames: list[Frame] = []
         while True:
-            for frame in self._control.read(queued=queued):
+            for frame in self._control.read(read_queue=queued):
                 if frame.kind == Kind.CREDIT:
                     kind, total = CREDIT.unpack_from(frame.data, HEADER_BYTES)
                     self.outlet(frame.sender, kind).grant(total)
                 else:
-                    others.append(frame)
-            if not self._control.left:
-                return others
+                    frames.append(frame)
+            if not self._control.has_more_queued:
+                return frames
 
     def close(self) -> None:
         """Closes all sockets and discards unsent frames."""
@@ -191,18 +191,18 @@ class LoopReader:
     ) -> None:
         self._on_ready = on_ready
         self._call_soon = call_soon
-        self._again = False
+        self._is_rewake_scheduled = False
         add_reader(descriptors.datagrams, partial(on_ready, False))
         add_reader(descriptors.queue, self._wake)
         call_soon(self._wake)  # frames may have arrived before the descriptor was registered
 
     def _wake(self) -> None:
-        if self._on_ready(True) and not self._again:
-            self._again = True
+        if self._on_ready(True) and not self._is_rewake_scheduled:
+            self._is_rewake_scheduled = True
             self._call_soon(self._rewake)
 
     def _rewake(self) -> None:
-        self._again = False
+        self._is_rewake_scheduled = False
         self._wake()
 
 
@@ -228,17 +228,17 @@ class BlockingReader:
             self._poll.register(descriptor, select.EPOLLIN)
         self._is_first = True
 
-    def wait(self, patience_s: float) -> Arrivals | None:
+    def wait(self, timeout_s: float) -> Arrivals | None:
         """Waits for frames until the timeout. Returns None if the supervisor requested a stop."""
         links = self._links
         is_first, self._is_first = self._is_first, False  # frames that predate the poller may not signal
-        data_left = is_first or links.data_left
-        ready = dict(self._poll.poll(0 if data_left else patience_s, MAX_EVENTS))
+        has_more_data = is_first or links.has_more_data
+        ready = dict(self._poll.poll(0 if has_more_data else timeout_s, MAX_EVENTS))
         if self._lifeline_fd in ready and self._lifeline.stop_requested():
             return None
         datagrams, queue = links.control_fds
         queued = is_first or queue in ready
         control = links.receive_control(queued=queued) if queued or datagrams in ready else []
         datagrams, queue = links.data_fds
-        queued = data_left or queue in ready
+        queued = has_more_data or queue in ready
         return Arrivals(control, links.receive(queued=queued) if queued or datagrams in ready else [])

@@ -12,54 +12,54 @@ from google.protobuf.text_encoding import CEscape
 from kvorum.pb.pool import is_repeated
 from kvorum.pb.varint import read_varint
 
-TEXT_CHARS: Final = 2000
+MAX_TEXT_CHARS: Final = 2000
 """Approximate length limit, since clients control the size of a transaction."""
 
-KEY_BYTES: Final = 300
+MAX_KEY_BYTES: Final = 300
 """Keys are truncated to this length."""
 
 
-def message_text(message: type[Message], body: bytes) -> str:
+def format_serialized_request(message: type[Message], body: bytes) -> str:
     """Formats a serialized request; empty if it is malformed."""
     try:
-        return request_text(message.FromString(body))
+        return format_request(message.FromString(body))
     except DecodeError:
         return ""
 
 
-def request_text(request: Message) -> str:
+def format_request(request: Message) -> str:
     """Such as `key:"a" value_size:3 lease:7`."""
     parts: list[str] = []
-    left = TEXT_CHARS
-    for part in _parts(request):
+    remaining = MAX_TEXT_CHARS
+    for part in _text_parts(request):
         parts.append(part)
-        left -= len(part)
-        if left < 0:
+        remaining -= len(part)
+        if remaining < 0:
             parts.append(" ...")
             break
     return "".join(parts)
 
 
-def _parts(message: Message) -> Iterator[str]:
+def _text_parts(message: Message) -> Iterator[str]:
     space = ""
-    for field, given in message.ListFields():
-        for value in given if is_repeated(field) else (given,):
+    for field, field_value in message.ListFields():
+        for value in field_value if is_repeated(field) else (field_value,):
             yield space
             space = " "
             if field.name == "value":
                 yield f"value_size:{len(value)}"
             elif field.type == FieldDescriptor.TYPE_MESSAGE:
                 yield f"{field.name}:<"
-                yield from _parts(value)
+                yield from _text_parts(value)
                 yield ">"
             else:
-                yield f"{field.name}:{_scalar(field, value)}"
+                yield f"{field.name}:{_format_scalar(field, value)}"
 
 
-def _scalar(field: FieldDescriptor, value: Any) -> str:
+def _format_scalar(field: FieldDescriptor, value: Any) -> str:
     if isinstance(value, bytes):
-        rest = "..." if len(value) > KEY_BYTES else ""
-        return f'"{CEscape(value[:KEY_BYTES], False)}{rest}"'
+        rest = "..." if len(value) > MAX_KEY_BYTES else ""
+        return f'"{CEscape(value[:MAX_KEY_BYTES], False)}{rest}"'
     if field.enum_type is not None:
         name = field.enum_type.values_by_number.get(value)
         return str(value) if name is None else name.name
@@ -72,14 +72,14 @@ def _scalar(field: FieldDescriptor, value: Any) -> str:
 
 def second_field(reply: bytes) -> int:
     """`deleted` of a DeleteRangeResponse, `succeeded` of a TxnResponse."""
-    at = 2 + reply[1] if reply else 0
-    return read_varint(reply, at + 1)[0] if reply[at : at + 1] == b"\x10" else 0
+    offset = 2 + reply[1] if reply else 0
+    return read_varint(reply, offset + 1)[0] if reply[offset : offset + 1] == b"\x10" else 0
 
 
 def range_count(reply: bytes) -> int:
     """`count` of a RangeResponse: its last field, unless it is 0."""
-    at = len(reply) - 1
-    while at > 0 and reply[at - 1] & 0x80:
-        at -= 1
-    is_header_alone = not reply or len(reply) == 2 + reply[1]
-    return 0 if is_header_alone else read_varint(reply, at)[0]
+    offset = len(reply) - 1
+    while offset > 0 and reply[offset - 1] & 0x80:
+        offset -= 1
+    is_header_only = not reply or len(reply) == 2 + reply[1]
+    return 0 if is_header_only else read_varint(reply, offset)[0]

@@ -96,7 +96,7 @@ class AuthMethod(IntEnum):
     CERTIFICATE = 3
     MEMBER = 4
     """The member itself, which has full access (A58)."""
-    REFUSED = 5
+    REJECTED = 5
     """An invalid token. The revision and name fields hold the error code and text."""
 
 
@@ -114,15 +114,15 @@ RECORD: Final = struct.Struct("<IBBH")
 READ: Final = struct.Struct("<IBBHQ")
 """As RECORD, with the request's own sequence."""
 
-OP_AT: Final = 4
+OP_OFFSET: Final = 4
 """The offset of the op in RECORD and READ."""
 
 LINEARIZABLE: Final = 1
 """READ flag: the response must reflect every write acknowledged before the request arrived."""
 
 DEFERRABLE: Final = 2
-"""Flag of a READ: apply answers DEFERRED instead of building a large reply. A RANGE_STREAM with it is flow-controlled
-by STREAM_CREDIT."""
+"""Flag of a READ: apply responds with DEFERRED instead of building a large reply. A RANGE_STREAM with it is
+flow-controlled by STREAM_CREDIT."""
 
 STREAM_CREDIT: Final = struct.Struct("<Q?")
 """Body of that op: the sequence of a RANGE_STREAM, and whether it may send one more message or is cancelled."""
@@ -135,7 +135,7 @@ MORE: Final = 0x80
 PIECE: Final = struct.Struct("<QQQ")
 """Header of each chunk of a large reply: sequence, total size, offset."""
 
-ELSEWHERE: Final = 0x7F
+NOT_LEADER: Final = 0x7F
 """Internal reply code: only the leader can serve this request."""
 
 DEFERRED: Final = 0x7E
@@ -153,7 +153,7 @@ ADDRESS: Final = struct.Struct("<QQ")
 USER: Final = struct.Struct("<BQ")
 """A packed user: AuthMethod and auth revision, followed by the name."""
 
-USERS_SEQUENCE: Final = 0
+ACCESS_SEQUENCE: Final = 0
 """The sequence of apply's unsolicited partial reply to a front, whose body is an ACCESS. For a named keyspace,
 its ADDRESS follows."""
 
@@ -211,31 +211,31 @@ def is_urgent(batch: bytes) -> bool:
     return bool(BATCH.unpack_from(batch)[3] & URGENT)
 
 
-def pack_user(name: str, revision: int, known: AuthMethod) -> bytes:
+def pack_user(name: str, revision: int, method: AuthMethod) -> bytes:
     """Encodes the user that precedes a request's body."""
-    return USER.pack(known, revision) + name.encode()
+    return USER.pack(method, revision) + name.encode()
 
 
-def pack_refused(code: int, text: str) -> bytes:
+def pack_rejected_user(code: int, text: str) -> bytes:
     """As `pack_user`, for a caller with an invalid token."""
-    return pack_user(text, code, AuthMethod.REFUSED)
+    return pack_user(text, code, AuthMethod.REJECTED)
 
 
-def is_user(data: bytes) -> bool:
-    """Validates a packed user from a peer: empty, or the output of `pack_user` or `pack_refused`."""
+def is_valid_user(data: bytes) -> bool:
+    """Validates a packed user from a peer: empty, or the output of `pack_user` or `pack_rejected_user`."""
     if not data:
         return True
     if len(data) < USER.size:
         return False
-    known, revision = USER.unpack_from(data)
+    method, revision = USER.unpack_from(data)
     try:
         data[USER.size :].decode()
     except UnicodeDecodeError:
         return False
-    return bool(known != AuthMethod.REFUSED or revision < ELSEWHERE)
+    return bool(method != AuthMethod.REJECTED or revision < NOT_LEADER)
 
 
-OWN: Final = pack_user("", 0, AuthMethod.MEMBER)
+INTERNAL_USER: Final = pack_user("", 0, AuthMethod.MEMBER)
 """The packed user of the member's internal requests."""
 
 
@@ -253,43 +253,43 @@ def pack_read(op: int, sequence: int, body: bytes, flags: int = 0, user: bytes =
     return READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
 
 
-def are_replies(data: bytes, at: int) -> bool:
+def is_valid_replies(data: bytes, offset: int) -> bool:
     """Whether `data[at:]` is a well-framed sequence of replies."""
-    while at + REPLY.size <= len(data):
-        at += REPLY.size + REPLY.unpack_from(data, at)[1]
-    return at == len(data)
+    while offset + REPLY.size <= len(data):
+        offset += REPLY.size + REPLY.unpack_from(data, offset)[1]
+    return offset == len(data)
 
 
-def are_batches(data: bytes) -> bool:
+def is_valid_batches(data: bytes) -> bool:
     """Whether `data` is a well-framed sequence of batches."""
-    at = 0
+    offset = 0
     end = len(data)
-    while at + BATCH.size <= end:
-        length, version = BATCH.unpack_from(data, at)[:2]
+    while offset + BATCH.size <= end:
+        length, version = BATCH.unpack_from(data, offset)[:2]
         if version != FORMAT_VERSION or length < BATCH.size:
             return False
-        at += length
-    return at == end > 0
+        offset += length
+    return offset == end > 0
 
 
-def batches(data: bytes, at: int = 0, end: int | None = None) -> Iterator[Batch]:
+def iter_batches(data: bytes, offset: int = 0, end: int | None = None) -> Iterator[Batch]:
     """The batches of the log entry in `data[at:end]`, in order.
 
     An unknown format stops the member, which must not guess at a committed entry.
     """
     if end is None:
         end = len(data)
-    while at < end:
-        length, version, origin, _, size, member, incarnation, first = BATCH.unpack_from(data, at)
+    while offset < end:
+        length, version, origin, _, size, member, incarnation, first = BATCH.unpack_from(data, offset)
         assert version == FORMAT_VERSION, f"a log entry has format {version}; this release reads {FORMAT_VERSION}"
-        yield Batch(origin, size, member, incarnation, first, at + BATCH.size, at + length)
-        at += length
+        yield Batch(origin, size, member, incarnation, first, offset + BATCH.size, offset + length)
+        offset += length
 
 
-def records_of(data: bytes, batch: Batch) -> Iterator[bytes]:
+def iter_records(data: bytes, batch: Batch) -> Iterator[bytes]:
     """The packed records of a batch."""
-    at = batch.records_at
-    while at + RECORD.size <= batch.end:
-        end = at + RECORD.size + RECORD.unpack_from(data, at)[0]
-        yield data[at:end]
-        at = end
+    offset = batch.records_at
+    while offset + RECORD.size <= batch.end:
+        end = offset + RECORD.size + RECORD.unpack_from(data, offset)[0]
+        yield data[offset:end]
+        offset = end

@@ -10,19 +10,19 @@ class SharedIndexes:
         self._numbers = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("Q")  # each is read and written atomically
 
     @property
-    def kept(self) -> int:
+    def synced(self) -> int:
         """The last speculative entry synced to the WAL. Raft updates it right after the sync."""
         return self._numbers[0]
 
-    @kept.setter
-    def kept(self, index: int) -> None:
+    @synced.setter
+    def synced(self, index: int) -> None:
         self._numbers[0] = index
 
     @property
-    def answered(self) -> int:
+    def replied(self) -> int:
         """The last entry whose responses were sent. The sender updates it before a client can react."""
         return self._numbers[1]
 
-    @answered.setter
-    def answered(self, index: int) -> None:
+    @replied.setter
+    def replied(self, index: int) -> None:
         self._numbers[1] = index

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import orjson
 
-from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind
+from kvorum.node.links.frames import HEADER_BYTES, STATE_REQUEST, Frame, Kind
 from kvorum.telemetry.log_output import dropped_lines
 
 States = dict[int, dict[str, Any]]
@@ -26,48 +26,48 @@ class StateQueries:
     ) -> None:
         self._send_control = send_control
         self._call_later = call_later
-        self._next = 1
-        self._asks: dict[int, tuple[set[int], States, Callable[[States], None], Any]] = {}
+        self._next_request_id = 1
+        self._pending: dict[int, tuple[set[int], States, Callable[[States], None], Any]] = {}
 
-    def ask(self, processes: set[int], done: Callable[[States], None]) -> None:
-        """Calls `done` once: with all responses, or with those received within `TIMEOUT_S`."""
-        number = self._next
-        self._next += 1
-        timer = self._call_later(TIMEOUT_S, lambda: self._finish(number))
-        self._asks[number] = (set(processes), {}, done, timer)
+    def query(self, processes: set[int], on_done: Callable[[States], None]) -> None:
+        """Calls `on_done` once: with all responses, or with those received within `TIMEOUT_S`."""
+        request_id = self._next_request_id
+        self._next_request_id += 1
+        timer = self._call_later(TIMEOUT_S, lambda: self._finish(request_id))
+        self._pending[request_id] = (set(processes), {}, on_done, timer)
         for process in processes:
-            self._send_control(process, Kind.STATE_ASK, STATE_ASK.pack(number))
+            self._send_control(process, Kind.STATE_REQUEST, STATE_REQUEST.pack(request_id))
 
     def on_state(self, frame: Frame) -> None:
         """Handles a STATE frame."""
-        (number,) = STATE_ASK.unpack_from(frame.data, HEADER_BYTES)
-        ask = self._asks.get(number)
-        if ask is None:
+        (request_id,) = STATE_REQUEST.unpack_from(frame.data, HEADER_BYTES)
+        query = self._pending.get(request_id)
+        if query is None:
             return  # the query has timed out
-        missing, states, _, _ = ask
-        states[frame.sender] = orjson.loads(frame.data[HEADER_BYTES + STATE_ASK.size :])
+        missing, states, _, _ = query
+        states[frame.sender] = orjson.loads(frame.data[HEADER_BYTES + STATE_REQUEST.size :])
         missing.discard(frame.sender)
         if not missing:
-            self._finish(number)
+            self._finish(request_id)
 
-    def _finish(self, number: int) -> None:
-        ask = self._asks.pop(number, None)
-        if ask is not None:
-            _, states, done, timer = ask
+    def _finish(self, request_id: int) -> None:
+        query = self._pending.pop(request_id, None)
+        if query is not None:
+            _, states, on_done, timer = query
             timer.cancel()
-            done(states)
+            on_done(states)
 
 
-def answer(frame: Frame, state: dict[str, Any]) -> bytes:
-    """The STATE payload in response to a STATE_ASK. It adds the metrics that every process has."""
+def state_response(frame: Frame, state: dict[str, Any]) -> bytes:
+    """The STATE payload in response to a STATE_REQUEST. It adds the metrics that every process has."""
     if "metrics" in state:
         state = state | {"metrics": state["metrics"] | {"kvorum_log_dropped_lines_total": dropped_lines()}}
-    return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_ASK.size] + orjson.dumps(state)
+    return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_REQUEST.size] + orjson.dumps(state)
 
 
 def storage_errors(*states: dict[str, Any]) -> tuple[str, str]:
     """The damage and the current storage errors that these processes report; each is empty if there is none."""
-    damage, error = (
+    corruption, error = (
         "; ".join(state[key] for state in states if state.get(key)) for key in ("storage_damage", "storage_error")
     )
-    return damage, error
+    return corruption, error

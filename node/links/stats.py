@@ -57,23 +57,23 @@ class Series(NamedTuple):
     bounds: tuple[float, ...] = ()
 
 
-def _doubling(start: float, count: int) -> tuple[float, ...]:
+def _doubling_bounds(start: float, count: int) -> tuple[float, ...]:
     return tuple([start * 2**i for i in range(count)])
 
 
-FSYNC_BOUNDS_S: Final = _doubling(0.001, 14)
-DEFRAG_BOUNDS_S: Final = _doubling(0.1, 13)
-SNAPSHOT_BOUNDS_S: Final = _doubling(0.01, 17)
-HASH_BOUNDS_S: Final = _doubling(0.01, 15)
-APPLY_BOUNDS_S: Final = _doubling(0.0001, 20)
-REQUEST_BOUNDS_S: Final = _doubling(0.001, 14)
+FSYNC_BOUNDS_S: Final = _doubling_bounds(0.001, 14)
+DEFRAG_BOUNDS_S: Final = _doubling_bounds(0.1, 13)
+SNAPSHOT_BOUNDS_S: Final = _doubling_bounds(0.01, 17)
+HASH_BOUNDS_S: Final = _doubling_bounds(0.01, 15)
+APPLY_BOUNDS_S: Final = _doubling_bounds(0.0001, 20)
+REQUEST_BOUNDS_S: Final = _doubling_bounds(0.001, 14)
 CALL_BOUNDS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-LEASE_TTL_BOUNDS_S: Final = _doubling(1, 24)
-COMPACTION_PAUSE_BOUNDS_MS: Final = _doubling(1, 13)
-COMPACTION_TOTAL_BOUNDS_MS: Final = _doubling(100, 14)
-INDEX_PAUSE_BOUNDS_MS: Final = _doubling(0.5, 14)
-TRANSFER_BOUNDS_S: Final = _doubling(0.1, 10)
-ROUND_TRIP_BOUNDS_S: Final = _doubling(0.0001, 16)
+LEASE_TTL_BOUNDS_S: Final = _doubling_bounds(1, 24)
+COMPACTION_PAUSE_BOUNDS_MS: Final = _doubling_bounds(1, 13)
+COMPACTION_TOTAL_BOUNDS_MS: Final = _doubling_bounds(100, 14)
+INDEX_PAUSE_BOUNDS_MS: Final = _doubling_bounds(0.5, 14)
+TRANSFER_BOUNDS_S: Final = _doubling_bounds(0.1, 10)
+ROUND_TRIP_BOUNDS_S: Final = _doubling_bounds(0.0001, 16)
 
 
 def _counter(name: str, text: str, *labels: str) -> Series:
@@ -351,30 +351,34 @@ class Histograms:
         self._name = name
         self._by_values: dict[tuple[str, ...], Histogram] = {}
 
-    def of(self, *values: str) -> Histogram:
+    def labels(self, *values: str) -> Histogram:
         """The histogram for these label values. Hot paths should cache it."""
-        found = self._by_values.get(values)
-        if found is None:
-            found = self._by_values[values] = histogram(self._name)
-        return found
+        series_histogram = self._by_values.get(values)
+        if series_histogram is None:
+            series_histogram = self._by_values[values] = histogram(self._name)
+        return series_histogram
 
     def snapshot(self) -> list[list[Any]]:
         """[[label values], snapshot] of each that has observations."""
-        return [[list(values), found.snapshot()] for values, found in self._by_values.items() if any(found.counts)]
+        return [
+            [list(values), series_histogram.snapshot()]
+            for values, series_histogram in self._by_values.items()
+            if any(series_histogram.counts)
+        ]
 
 
-def add(total: Any, figure: Any) -> Any:
+def add_metric_values(total: Any, addend: Any) -> Any:
     """The sum of two values of one series."""
-    if isinstance(figure, dict):
+    if isinstance(addend, dict):
         return {
-            "buckets": [a + b for a, b in zip(total["buckets"], figure["buckets"], strict=True)],
-            "sum": total["sum"] + figure["sum"],
-            "count": total["count"] + figure["count"],
+            "buckets": [a + b for a, b in zip(total["buckets"], addend["buckets"], strict=True)],
+            "sum": total["sum"] + addend["sum"],
+            "count": total["count"] + addend["count"],
         }
-    if isinstance(figure, list):
+    if isinstance(addend, list):
         sums = {tuple(labels): value for labels, value in total}
-        for labels, value in figure:
+        for labels, value in addend:
             key = tuple(labels)
-            sums[key] = add(sums[key], value) if key in sums else value
+            sums[key] = add_metric_values(sums[key], value) if key in sums else value
         return [[list(key), value] for key, value in sums.items()]
-    return total + figure
+    return total + addend

@@ -58,12 +58,12 @@ MEMBER: Final = b"m"
 CERTIFICATE: Final = b"c"
 """Followed by the common name."""
 PASSWORD: Final = b"p"
-"""Followed by the `proof` of the hash that the front has checked the password against, and the user name."""
+"""Followed by the `password_proof` of the hash that the front has checked the password against, and the user name."""
 
 NO_PROOF: Final = bytes(16)
 
 
-def proof(password_hash: bytes) -> bytes:
+def password_proof(password_hash: bytes) -> bytes:
     """Identifies a password hash, so that a verification ends when the password changes."""
     return sha256(password_hash).digest()[: len(NO_PROOF)]
 
@@ -122,7 +122,7 @@ OF_DIRECTORY: Final = 2
 """Flags of an event."""
 
 
-def reaches(watched: bytes, path: bytes, *, recursive: bool) -> bool:
+def watch_matches(watched: bytes, path: bytes, *, recursive: bool) -> bool:
     """Whether a watch gets the events of this path. A recursive one does not see hidden names below its own."""
     return path == watched or (recursive and path.startswith(watched + b"/") and b"/_" not in path[len(watched) :])
 
@@ -179,7 +179,7 @@ def as_text(data: bytes) -> str:
         return replaced.replace(b"\0\2", b"?").replace(b"\0\1", b"\0").decode()
 
 
-def timestamp(unix_ns: int) -> str:
+def format_timestamp(unix_ns: int) -> str:
     """RFC 3339 in UTC, without final zeros, as Go writes it."""
     seconds, nanoseconds = divmod(unix_ns, SECOND_NS)
     fraction = f".{nanoseconds:09}".rstrip("0").rstrip(".")

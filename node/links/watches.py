@@ -3,10 +3,10 @@
 A front registers under a *handle*, a number that it never reuses; deliveries for a cancelled handle are dropped. Live
 registrations of one front for the same events form a *group*, so an event is addressed once for all of them.
 
-A front's creates and marker requests complete in order (`ANSWERED`), each with a store revision read after the request.
+A front's creates and marker requests complete in order (`COMPLETED`), each with a store revision read after the request.
 DELIVERIES items are in revision order:
 
-    ANSWERED   the next n creates and marker requests are complete, with the revision and authentication state
+    COMPLETED  the next n creates and marker requests are complete, with the revision and authentication state
     LIVE       a registration has joined a group and has all its events below a revision
     EVENTS     events of one revision, for live groups
     CAUGHT_UP  past events for registrations that are behind, and the last revision covered
@@ -14,7 +14,7 @@ DELIVERIES items are in revision order:
     COMPACTED  a registration is cancelled: its next revision is compacted
     FAILED     a registration is cancelled: the store cannot read its next revision
 
-ANSWERED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
+COMPLETED, LIVE and CAUGHT_UP carry the revision up to which all live groups are served; EVENTS implies the previous
 revision.
 """
 
@@ -37,13 +37,13 @@ class WatchCommand(IntEnum):
 
     CREATE = 1
     CANCEL = 2
-    ASK = 3
+    MARKER_REQUEST = 3
 
 
 class WatchDelivery(IntEnum):
     """Items of DELIVERIES."""
 
-    ANSWERED = 1
+    COMPLETED = 1
     LIVE = 2
     EVENTS = 3
     CAUGHT_UP = 4
@@ -64,7 +64,7 @@ class Create(NamedTuple):
 
 _CREATE: Final = struct.Struct("<BBxxQqII")  # item, flags, handle, start, lengths of key and range_end
 _CANCEL: Final = struct.Struct("<BxxxQ")
-ASK: Final = struct.pack("<Bxxx", WatchCommand.ASK)
+MARKER_REQUEST: Final = struct.pack("<Bxxx", WatchCommand.MARKER_REQUEST)
 
 
 def encode_create(create: Create) -> bytes:
@@ -78,36 +78,36 @@ def encode_cancel(handle: int) -> bytes:
     return _CANCEL.pack(WatchCommand.CANCEL, handle)
 
 
-def decode_watches(data: bytes, at: int = 0) -> Iterator[Create | int | None]:
-    """Decodes the items from offset `at`: a Create, the handle of a cancel, or None for a marker request."""
+def decode_watches(data: bytes, offset: int = 0) -> Iterator[Create | int | None]:
+    """Decodes the items from offset `offset`: a Create, the handle of a cancel, or None for a marker request."""
     total = len(data)
-    while at < total:
-        item = data[at]
+    while offset < total:
+        item = data[offset]
         if item == WatchCommand.CREATE:
-            _, flags, handle, start, key_bytes, end_bytes = _CREATE.unpack_from(data, at)
-            at += _CREATE.size
-            end = at + key_bytes
-            yield Create(handle, data[at:end], data[end : end + end_bytes], start, flags)
-            at = end + end_bytes
+            _, flags, handle, start, key_bytes, end_bytes = _CREATE.unpack_from(data, offset)
+            offset += _CREATE.size
+            end = offset + key_bytes
+            yield Create(handle, data[offset:end], data[end : end + end_bytes], start, flags)
+            offset = end + end_bytes
         elif item == WatchCommand.CANCEL:
-            yield _CANCEL.unpack_from(data, at)[1]
-            at += _CANCEL.size
+            yield _CANCEL.unpack_from(data, offset)[1]
+            offset += _CANCEL.size
         else:
-            assert item == WatchCommand.ASK, f"a front sent an item {item}"
+            assert item == WatchCommand.MARKER_REQUEST, f"a front sent an item {item}"
             yield None
-            at += len(ASK)
+            offset += len(MARKER_REQUEST)
 
 
 # Each item of DELIVERIES begins with: item, count, number of events, length of what follows the header, revision.
 ITEM: Final = struct.Struct("<BxxxIIIQ")
 ITEM_BYTES: Final = ITEM.size
 PAIR: Final = struct.Struct("<QQ")
-LONE_EVENTS: Final = struct.Struct("<BxxxIIIQQ")
+SINGLE_GROUP_EVENTS: Final = struct.Struct("<BxxxIIIQQ")
 
 
-def encode_answered(count: int, revision: int, with_users: bool) -> bytes:
-    """An ANSWERED item. Its event count field holds whether authentication was enabled."""
-    return ITEM.pack(WatchDelivery.ANSWERED, count, with_users, 0, revision)
+def encode_completed(count: int, revision: int, auth_enabled: bool) -> bytes:
+    """A COMPLETED item. Its event count field holds whether authentication was enabled."""
+    return ITEM.pack(WatchDelivery.COMPLETED, count, auth_enabled, 0, revision)
 
 
 def encode_live(handle: int, group: int, next_revision: int) -> bytes:
@@ -115,26 +115,29 @@ def encode_live(handle: int, group: int, next_revision: int) -> bytes:
     return ITEM.pack(WatchDelivery.LIVE, 0, 0, PAIR.size, next_revision) + PAIR.pack(handle, group)
 
 
-def encode_events(revision: int, groups: list[int], number: int, events: bytes) -> bytes:
-    """An EVENTS item; `events` is field `events` of a WatchResponse as it goes to clients, `number` how many."""
+def encode_events(revision: int, groups: list[int], event_count: int, events: bytes) -> bytes:
+    """An EVENTS item; `events` is field `events` of a WatchResponse as it goes to clients, `event_count` how many."""
     if len(groups) == 1:
-        return LONE_EVENTS.pack(WatchDelivery.EVENTS, 1, number, 8 + len(events), revision, groups[0]) + events
+        return (
+            SINGLE_GROUP_EVENTS.pack(WatchDelivery.EVENTS, 1, event_count, 8 + len(events), revision, groups[0])
+            + events
+        )
     count = len(groups)
     return b"".join(
         (
-            ITEM.pack(WatchDelivery.EVENTS, count, number, 8 * count + len(events), revision),
+            ITEM.pack(WatchDelivery.EVENTS, count, event_count, 8 * count + len(events), revision),
             struct.pack(f"<{count}Q", *groups),
             events,
         )
     )
 
 
-def encode_caught_up(served: int, current: int, handles: list[int], number: int, events: bytes) -> bytes:
+def encode_caught_up(served: int, current: int, handles: list[int], event_count: int, events: bytes) -> bytes:
     """A CAUGHT_UP item: `events` are of revisions up to `served`, `current` is the store's revision."""
     count = len(handles)
     return b"".join(
         (
-            ITEM.pack(WatchDelivery.CAUGHT_UP, count, number, 8 + 8 * count + len(events), served),
+            ITEM.pack(WatchDelivery.CAUGHT_UP, count, event_count, 8 + 8 * count + len(events), served),
             struct.pack(f"<{count + 1}Q", current, *handles),
             events,
         )

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from kvorum.node.links.requests import batches
+from kvorum.node.links.requests import iter_batches
 from kvorum.node.raft.proposals import HeldBatch, Proposals
 from kvorum.timers import CallLater, Timer
 
@@ -65,7 +65,7 @@ class Batching:
         self._requests = 0
         self._earlier_origins, self.origins = self.origins, set()
         for proposal in proposals:
-            for batch in batches(proposal.data):
+            for batch in iter_batches(proposal.data):
                 self._requests += batch.size
                 self.origins.add(batch.member)
         if self._timer is not None:
@@ -109,4 +109,4 @@ class Batching:
 
 
 def _count(proposals: Iterable[HeldBatch]) -> int:
-    return sum([batch.size for proposal in proposals for batch in batches(proposal.data)])
+    return sum([batch.size for proposal in proposals for batch in iter_batches(proposal.data)])

@@ -19,7 +19,7 @@ from kvorum.errors import Code, Status
 from kvorum.node import capabilities
 from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capability
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, batches, is_urgent, pack_batch, records_of
+from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, is_urgent, iter_batches, iter_records, pack_batch
 from kvorum.node.membership import Membership
 from kvorum.node.raft.proposals import HeldBatch, Proposals
 from kvorum.telemetry.log import Logger
@@ -106,7 +106,7 @@ class CapabilityGate:
                     admitted.append(part)
                 # Apply's proposals never wait: they are valid only under the current leader.
                 elif missing.is_final or part.sender == Process.APPLY or not self._waiting.hold(part):
-                    self._reject(next(batches(data)), missing.status)
+                    self._reject(next(iter_batches(data)), missing.status)
                     self._log_once(missing)
         return admitted
 
@@ -140,10 +140,10 @@ class CapabilityGate:
 
     def _split(self, data: bytes) -> Iterator[tuple[_Missing | None, bytes]]:
         """Splits batches into runs of records that lack the same capability, or none; request ids do not change."""
-        for batch in batches(data):
+        for batch in iter_batches(data):
             flags = URGENT if is_urgent(data[batch.records_at - BATCH.size : batch.records_at]) else 0
             sequence = batch.first_sequence
-            for missing, run in groupby(records_of(data, batch), self._missing_for):
+            for missing, run in groupby(iter_records(data, batch), self._missing_for):
                 records = list(run)
                 yield missing, pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
                 sequence += len(records)

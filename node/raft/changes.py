@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.links.requests import BATCH, FORMAT_VERSION, RECORD, REPLY, Op, are_batches, batches
+from kvorum.node.links.requests import BATCH, FORMAT_VERSION, RECORD, REPLY, Op, is_valid_batches, iter_batches
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, decode_change
 from kvorum.node.raft.core.messages import Entry, EntryType
@@ -39,7 +39,7 @@ class ChangeRequest(NamedTuple):
 
 def asked(payload: bytes, at: int = 0) -> Iterator[ChangeRequest]:
     """Decodes the requests of a CHANGES frame from offset `at`; each is a separate batch."""
-    for batch in batches(payload, at):
+    for batch in iter_batches(payload, at):
         assert batch.size == 1, "a change of members shares its batch"
         length, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
         body_at = batch.records_at + RECORD.size
@@ -77,10 +77,10 @@ def is_proposal(entries: Sequence[Entry]) -> bool:
     Request bodies are not validated: peers are trusted, and TLS authenticates them.
     """
     if len(entries) == 1 and entries[0][2] == EntryType.NORMAL:
-        return are_batches(entries[0][3])
+        return is_valid_batches(entries[0][3])
     types = {entry[2] for entry in entries}
     if types == {EntryType.NORMAL}:
-        return all(are_batches(entry[3]) for entry in entries)
+        return all(is_valid_batches(entry[3]) for entry in entries)
     if types != {EntryType.CONF_CHANGE} or len(entries) != 1:
         return False
     try:
@@ -223,7 +223,7 @@ class Transfers:
         self._waiting = [waiting for waiting in self._waiting if waiting[1] > now]
         return [(ask.origin, refused(ask, errors.TIMEOUT_LEADER_TRANSFER)) for ask in late]
 
-    def wait(self, target: int, ask: ChangeRequest, deadline: float) -> None:
+    def add_waiter(self, target: int, ask: ChangeRequest, deadline: float) -> None:
         """The transfer to `target` has begun."""
         self._waiting.append((target, deadline, ask))
 

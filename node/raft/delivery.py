@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node.links.frames import ANSWERS, ENTRY_HEADER, KEPT, Kind, Process
+from kvorum.node.links.frames import DEFERRED_REPLIES, ENTRY_HEADER, SYNCED, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.raft.core import Entry
@@ -70,15 +70,19 @@ class Delivery:
         Apply may execute them but exposes nothing before `confirm`. Returns False if apply is behind or has no credit;
         call `hand_out` after the sync instead.
         """
-        if self._stopped or self._sent != self.handed or not self._links.outlet(Process.APPLY, Kind.AHEAD).open():
+        if (
+            self._stopped
+            or self._sent != self.handed
+            or not self._links.outlet(Process.APPLY, Kind.SPECULATIVE_ENTRIES).has_credit()
+        ):
             return False
         assert len(entries) == 1 and entries[0][1] == self._sent + 1
-        self._links.send(Process.APPLY, Kind.AHEAD, _packed(entries))
+        self._links.send(Process.APPLY, Kind.SPECULATIVE_ENTRIES, _packed(entries))
         return True
 
     def confirm(self, entries: list[Entry]) -> None:
         """The speculative entries are synced. Apply then responds, lends its responses to raft, or queries raft."""
-        self._indexes.kept = entries[-1][1]
+        self._indexes.synced = entries[-1][1]
         if self.executed == self.handed:
             self._waited_since = self._now()
         self.handed = self._sent = self._unanswered = entries[-1][1]
@@ -86,19 +90,19 @@ class Delivery:
     @property
     def awaits_answers(self) -> bool:
         """Whether a front is waiting only for `pass_on`."""
-        return self._unanswered > self._indexes.answered
+        return self._unanswered > self._indexes.replied
 
     def pass_on(self, answers: bytes, at: int) -> None:
         """Forwards apply's responses to speculative entries (an ANSWERS payload) to the front.
 
         The entries are durable, since this process was blocked in the sync. Apply is woken only if it requested that.
         """
-        index, front, is_awaited = ANSWERS.unpack_from(answers, at)
-        if index != self._unanswered or not self._links.outlet(front, Kind.REPLIES).open():
+        index, front, is_awaited = DEFERRED_REPLIES.unpack_from(answers, at)
+        if index != self._unanswered or not self._links.outlet(front, Kind.REPLIES).has_credit():
             return  # apply sends them itself, or will query
         self._unanswered = 0
-        self._indexes.answered = index
-        self._links.send(front, Kind.REPLIES, answers[at + ANSWERS.size :])
+        self._indexes.replied = index
+        self._links.send(front, Kind.REPLIES, answers[at + DEFERRED_REPLIES.size :])
         if is_awaited:
             self.tell(index)
 
@@ -111,9 +115,9 @@ class Delivery:
         """Notifies apply that a speculative entry is synced, and which process responds."""
         if index == self._unanswered:
             self._unanswered = 0
-            self._links.send(Process.APPLY, Kind.KEPT, KEPT.pack(index))
-        elif index <= self._indexes.answered:
-            self._links.send(Process.APPLY, Kind.ANSWERED, KEPT.pack(index))
+            self._links.send(Process.APPLY, Kind.SYNCED, SYNCED.pack(index))
+        elif index <= self._indexes.replied:
+            self._links.send(Process.APPLY, Kind.SYNCED_AND_REPLIED, SYNCED.pack(index))
 
     def stop(self) -> None:
         """Stops delivery: the WAL may no longer hold the backlog, and the next generation starts after it."""
@@ -125,10 +129,10 @@ class Delivery:
             return
         links = self._links
         outlet = links.outlet(*_TO_APPLY)
-        if fresh and (fresh[0][1] != self._sent + 1 or not outlet.open()):
+        if fresh and (fresh[0][1] != self._sent + 1 or not outlet.has_credit()):
             self.backlog_bytes += _data_bytes(fresh)
             fresh = None
-        while self._sent < self.handed and outlet.open():
+        while self._sent < self.handed and outlet.has_credit():
             if fresh:
                 entries, fresh = fresh, None
             else:

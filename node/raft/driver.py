@@ -17,16 +17,16 @@ from kvorum.node.links.frames import (
     DISK_PRESSURE,
     FLUSHED,
     HEADER_BYTES,
-    KEPT,
     PROGRESS,
-    READ_ASK,
+    READ_INDEX_REQUEST,
+    SYNCED,
     Frame,
     Kind,
     Process,
 )
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
-from kvorum.node.links.state import answer
+from kvorum.node.links.state import state_response
 from kvorum.node.membership import Membership
 from kvorum.node.raft import changes
 from kvorum.node.raft.batching import Batching
@@ -226,9 +226,9 @@ class Driver:
             return
         for frame in frames:
             kind = frame.kind
-            if kind == Kind.READ_ASK:
+            if kind == Kind.READ_INDEX_REQUEST:
                 if self._node is not None:
-                    (number,) = READ_ASK.unpack_from(frame.data, HEADER_BYTES)
+                    (number,) = READ_INDEX_REQUEST.unpack_from(frame.data, HEADER_BYTES)
                     self._node.read_index(self._context.pack(number))
             elif kind == Kind.PROGRESS:
                 self._delivery.on_progress(*PROGRESS.unpack_from(frame.data, HEADER_BYTES))
@@ -248,8 +248,8 @@ class Driver:
                 index, term = APPLIED.unpack_from(frame.data, HEADER_BYTES)
                 self._start(index, term, state)
             else:
-                assert kind == Kind.STATE_ASK, f"raft got a control frame of kind {kind}"
-                self._links.send_control(frame.sender, Kind.STATE, answer(frame, self.state()))
+                assert kind == Kind.STATE_REQUEST, f"raft got a control frame of kind {kind}"
+                self._links.send_control(frame.sender, Kind.STATE, state_response(frame, self.state()))
         if self._node is not None:
             self._delivery.send()  # there may be credit again
             self._work_soon()
@@ -265,11 +265,11 @@ class Driver:
             kind = frame.kind
             if kind == Kind.PROPOSALS:
                 fresh.append(HeldBatch(now + self._request_timeout_s, frame.sender, frame.data[HEADER_BYTES:]))
-            elif kind == Kind.ANSWERS:
+            elif kind == Kind.DEFERRED_REPLIES:
                 self._delivery.pass_on(frame.data, HEADER_BYTES)
                 done += 1
-            elif kind == Kind.KEPT_ASK:
-                self._delivery.tell(*KEPT.unpack_from(frame.data, HEADER_BYTES))
+            elif kind == Kind.SYNC_QUERY:
+                self._delivery.tell(*SYNCED.unpack_from(frame.data, HEADER_BYTES))
                 done += 1
             elif kind == Kind.CHANGES:
                 if self._node is not None:  # no request can precede the start

@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.errors import Status
 from kvorum.node.links.frames import FORWARD, Kind, Process
 from kvorum.node.links.link import Streams
-from kvorum.node.links.requests import REPLY, Batch, are_replies, batches
+from kvorum.node.links.requests import REPLY, Batch, is_valid_replies, iter_batches
 from kvorum.node.raft import changes
 from kvorum.node.raft.changes import ChangeRequest
 from kvorum.node.raft.core import NOBODY, RawNode
@@ -59,7 +59,7 @@ class Forwarder:
         if kind == READS:
             if node.leads:
                 self._links.send(Process.APPLY, Kind.FORWARDS, body)
-        elif kind == REPLIES and len(body) > FORWARD.size and are_replies(body, FORWARD.size):
+        elif kind == REPLIES and len(body) > FORWARD.size and is_valid_replies(body, FORWARD.size):
             self._deliver(body)
         elif kind == CHANGE and (ask := changes.passed_on(body)) is not None:
             if node.leads:
@@ -99,7 +99,7 @@ class Forwarder:
 
     def answer(self, ask: ChangeRequest, reply: bytes) -> None:
         """Routes the reply to a change to its origin."""
-        batch = next(iter(batches(ask.batch)))
+        batch = next(iter(iter_batches(ask.batch)))
         self.replies(FORWARD.pack(batch.member, batch.incarnation, ask.origin) + reply)
 
     def refuse(self, process: int, first_sequence: int, count: int, status: Status) -> None:
@@ -117,7 +117,7 @@ class Forwarder:
     def send(self, process: int, replies: bytes) -> None:
         """Peers' replies are not flow-controlled, so they are dropped if the front has no credit, and time out
         there."""
-        if self._links.outlet(process, Kind.REPLIES).open():
+        if self._links.outlet(process, Kind.REPLIES).has_credit():
             self._links.send(process, Kind.REPLIES, replies)
         else:
             self._logger.warn("dropped replies to an unresponsive process", to=process, size_bytes=len(replies))

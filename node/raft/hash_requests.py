@@ -10,7 +10,7 @@ from kvorum.errors import Code, Status
 from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.corruption import PeerHash
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
-from kvorum.node.links.hashes import read_reply
+from kvorum.node.links.hashes import decode_hash_reply
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import ADDRESS, REPLY, Op, pack_read
 from kvorum.pb.rpc_pb2 import HashKVRequest
@@ -28,7 +28,7 @@ class HashRequests:
         self._links = links
         self._asks: dict[int, Done] = {}
         self._last = 0
-        links.open(Process.APPLY, Kind.REPLIES)
+        links.open_inlet(Process.APPLY, Kind.REPLIES)
 
     def ask(self, revision: int, done: Done, keyspace_id: int = 0) -> None:
         """Calls `done` once with the hash at `revision` (0: current) or an error. Keyspace 0 is the default one."""
@@ -66,4 +66,4 @@ class HashRequests:
 def _answer(code: int, body: bytes) -> PeerHash | Status:
     if code != Code.OK:
         return Status(Code(code), body.decode())
-    return read_reply(body)
+    return decode_hash_reply(body)

@@ -1,7 +1,7 @@
 """Announces leadership from raft to the member's other processes, and maintains the leader lease.
 
 Raft issues its own ReadIndex requests for two purposes: once at startup, to find the index that the member must apply
-before serving, and at every tick on the leader, to confirm leadership (`LEADING`).
+before serving, and at every tick on the leader, to confirm leadership (`LEADER_CONFIRMED`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.node.config import Config
-from kvorum.node.links.frames import LEADERSHIP, LEADING, READ_INDEX, Kind, Process
+from kvorum.node.links.frames import LEADER_CONFIRMED, LEADERSHIP, READ_INDEX, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.raft.core import NOBODY, RawNode
 from kvorum.node.raft.read_context import OWN, ReadContext
@@ -109,7 +109,7 @@ class Leadership:
             if self._now() - asked_at < NEAR_S:
                 self._near_until = asked_at + NEAR_MEMORY_S
             until = asked_at + self._lease_s
-            self._links.send_control(Process.APPLY, Kind.LEADING, LEADING.pack(term, until))
+            self._links.send_control(Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(term, until))
 
     def announce(self, node: RawNode, handed: int) -> bool:
         """Announces any change; `handed` is the last index released to apply. Returns True for a new leader or term."""
@@ -133,7 +133,9 @@ class Leadership:
             self._links.send_control(process, Kind.LEADERSHIP, payload)
         if solo and not self.granted:
             self.granted = True
-            self._links.send_control(Process.APPLY, Kind.LEADING, LEADING.pack(node.term, float("inf")))
+            self._links.send_control(
+                Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(node.term, float("inf"))
+            )
         if before is not None and before[:2] == now[:2]:
             return False
         if lead == NOBODY:

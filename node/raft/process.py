@@ -215,7 +215,7 @@ class RaftProcess:
             driver.on_data(frames)
             if driver.awaits_answers and (frames := self._hash_requests.take(links.receive(queued=False))):
                 driver.on_data(frames)
-        return links.data_left
+        return links.has_more_data
 
     def tick(self) -> None:
         """See Shell; the driver has a clock of its own."""

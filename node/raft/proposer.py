@@ -8,7 +8,7 @@ from typing import Final
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, batches, is_urgent
+from kvorum.node.links.requests import BATCH, NEVER_PROPOSED, RECORD, Op, is_urgent, iter_batches
 from kvorum.node.raft.batching import Batching
 from kvorum.node.raft.core import NOBODY, Entry, ProposalDropped, RawNode
 from kvorum.node.raft.delivery import Delivery
@@ -163,7 +163,7 @@ class Proposer:
         """Fails proposals that were not logged. Those of peers are dropped and time out at their fronts."""
         for held in refused:
             if held.sender:
-                for batch in batches(held.data):
+                for batch in iter_batches(held.data):
                     self._answer_refused(held.sender, batch.first_sequence, batch.size, status)
 
 

@@ -299,7 +299,7 @@ class Reconfiguration:
         else:
             self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{target:x}")
             node.transfer_leader(target)
-            self._transfers.wait(target, ask, self._now() + self._request_timeout_s)
+            self._transfers.add_waiter(target, ask, self._now() + self._request_timeout_s)
 
     def on_leader(self, node: RawNode) -> list[tuple[int, bytes]]:
         """Returns the replies to the MoveLeader calls that a leader change completes."""

@@ -8,7 +8,7 @@ from math import inf
 from typing import Final
 
 from kvorum.node.config import Config
-from kvorum.node.links.frames import CHECKPOINT_ASK, FLUSH_REQUEST, Kind, Process
+from kvorum.node.links.frames import CHECKPOINT_REQUEST, FLUSH_REQUEST, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.raft.core import ConfState, Message, Snapshot
 from kvorum.node.raft.reconfiguration import Reconfiguration
@@ -138,7 +138,7 @@ class Retention:
         """Requests a checkpoint from apply if the core needs one."""
         number = self._outgoing.ask()
         if number is not None:
-            self._links.send_control(Process.APPLY, Kind.CHECKPOINT_ASK, CHECKPOINT_ASK.pack(number))
+            self._links.send_control(Process.APPLY, Kind.CHECKPOINT_REQUEST, CHECKPOINT_REQUEST.pack(number))
 
     def on_checkpoint(self, payload: bytes) -> None:
         """Handles apply's checkpoint or error."""

@@ -15,7 +15,7 @@ from typing import Final
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
 from kvorum.node.config import Config
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import OP_AT, OWN, Op, batches, pack_batch, pack_record, records_of
+from kvorum.node.links.requests import INTERNAL_USER, OP_OFFSET, Op, iter_batches, iter_records, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.raft import changes
@@ -133,7 +133,7 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
                 if membership.check(ask.op, change) is None:
                     membership.execute(ask.op, change)
         elif not has_catalog:
-            ops = (record[OP_AT] for batch in batches(data) for record in records_of(data, batch))
+            ops = (record[OP_OFFSET] for batch in iter_batches(data) for record in iter_records(data, batch))
             has_catalog = not (REPLICATION.ops | KEYSPACES.ops).isdisjoint(ops)
     own = membership.get(member_id)
     if own is None:
@@ -144,7 +144,7 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
     if has_catalog:
-        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", OWN)])
+        batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)])
         entries.append((term, log.last_index + 1, EntryType.NORMAL, batch))
     for op, target in wanted:
         change = MemberChange(ID=target)

@@ -18,7 +18,7 @@ from kvorum.node.links.events import Change, RevisionChanges
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV, encode_caught_up
 from kvorum.node.watch.large import LargeRevision, Steps
 from kvorum.node.watch.ranges import Range, RangeIndex
-from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, event_field
+from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher, encode_event_field
 
 MAX_REVISIONS: Final = 1000
 """Revisions per response (WE3)."""
@@ -44,12 +44,12 @@ class _Bucket:
 class Lane:
     """The unsynced watchers of one event source, indexed by position and range."""
 
-    def __init__(self, place: Phase) -> None:
-        self._place = place
+    def __init__(self, phase: Phase) -> None:
+        self._phase = phase
         self._buckets: SortedDict = SortedDict()  # position -> _Bucket
         self._index: RangeIndex[dict[Watcher, None]] = RangeIndex()
         self._cursor = 0
-        self.wanting_prev = 0
+        self.prev_kv_watchers = 0
         self.size = 0
 
     def __len__(self) -> int:
@@ -57,48 +57,48 @@ class Lane:
 
     def add(self, watcher: Watcher) -> None:
         """Adds a watcher at its position."""
-        watcher.place = self._place
-        self._put(watcher, watcher.position)
-        of_range = self._index.get(watcher.key_range)
-        if of_range is None:
+        watcher.phase = self._phase
+        self._add_to_bucket(watcher, watcher.position)
+        in_range = self._index.get(watcher.key_range)
+        if in_range is None:
             self._index.add(watcher.key_range, {watcher: None})
         else:
-            of_range[watcher] = None
+            in_range[watcher] = None
         self.size += 1
-        self.wanting_prev += watcher.wants_prev
+        self.prev_kv_watchers += watcher.wants_prev
 
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher, which keeps its position."""
-        bucket: _Bucket = watcher.home
-        watcher.home = None
+        bucket: _Bucket = watcher.container
+        watcher.container = None
         watcher.position = bucket.position
         del bucket.members[watcher]
         if not bucket.members:
             del self._buckets[bucket.position]
-        of_range = self._index.get(watcher.key_range)
-        assert of_range is not None
-        del of_range[watcher]
-        if not of_range:
+        in_range = self._index.get(watcher.key_range)
+        assert in_range is not None
+        del in_range[watcher]
+        if not in_range:
             self._index.remove(watcher.key_range)
         self.size -= 1
-        self.wanting_prev -= watcher.wants_prev
+        self.prev_kv_watchers -= watcher.wants_prev
 
-    def _put(self, watcher: Watcher, position: int) -> None:
+    def _add_to_bucket(self, watcher: Watcher, position: int) -> None:
         bucket = self._buckets.get(position)
         if bucket is None:
             bucket = self._buckets[position] = _Bucket(position)
         bucket.members[watcher] = None
-        watcher.home = bucket
+        watcher.container = bucket
 
-    def ranges(self, most: int) -> tuple[Range, ...] | None:
-        """The ranges wanted, or None when there are more than `most`."""
-        return self._index.ranges() if len(self._index) <= most else None
+    def ranges(self, max_ranges: int) -> tuple[Range, ...] | None:
+        """The watched ranges, or None if there are more than `max_ranges`."""
+        return self._index.ranges() if len(self._index) <= max_ranges else None
 
     def next_position(self) -> int:
         """The scan's next revision. The lane must not be empty."""
         buckets = self._buckets
-        at = buckets.bisect_left(self._cursor)
-        position: int = buckets.keys()[at if at < len(buckets) else 0]
+        index = buckets.bisect_left(self._cursor)
+        position: int = buckets.keys()[index if index < len(buckets) else 0]
         return position
 
     def lowest_position(self) -> int:
@@ -145,19 +145,19 @@ class Lane:
                 if revision < end:
                     end = revision
                 break
-        refused: list[Watcher] = []
+        blocked: list[Watcher] = []
         for members, matched in hits.values():
-            for front, watchers, number, events in _replies(members, matched, start, end, compacted):
-                if front.outbox.has_room():
+            for front, watchers, number, events in _encode_replies(members, matched, start, end, compacted):
+                if front.outbox.has_capacity():
                     handles = [watcher.handle for watcher in watchers]
                     front.outbox.push(encode_caught_up(end, current, handles, number, events))
                 else:
-                    refused += watchers
-        for watcher in refused:
+                    blocked += watchers
+        for watcher in blocked:
             self.remove(watcher)
         self._advance(start, end)
         self._cursor = end + 1
-        return end, refused
+        return end, blocked
 
     def deliver_large(self, large: LargeRevision, current: int, compacted: int) -> Steps:
         """Serves the watchers whose next revision is this one."""
@@ -184,7 +184,7 @@ class Lane:
         for bucket in moving:
             if bucket is not largest:
                 for watcher in bucket.members:
-                    watcher.home = largest
+                    watcher.container = largest
                 largest.members.update(bucket.members)
         largest.position = end + 1
         buckets[end + 1] = largest
@@ -200,31 +200,31 @@ class Lane:
         return members
 
 
-def _replies(
+def _encode_replies(
     members: dict[Watcher, None], matched: list[tuple[int, Change]], start: int, end: int, compacted: int
 ) -> Iterator[tuple[FrontWatches, list[Watcher], int, bytes]]:
     """Yields (front, watchers, event count, encoded events) for one range; identical watchers share a reply."""
-    alike: dict[tuple[int, int, int], tuple[FrontWatches, list[Watcher]]] = {}
+    by_reply: dict[tuple[int, int, int], tuple[FrontWatches, list[Watcher]]] = {}
     positions: dict[int, int] = {}  # position -> index of the first event at or after it
     for watcher in members:
-        position = watcher.home.position
+        position = watcher.container.position
         if not start <= position <= end:
             continue
         first = positions.get(position)
         if first is None:
             first = positions[position] = bisect_left(matched, position, key=itemgetter(0))
         key = (watcher.front.number, watcher.flags & _FILTERS, first)
-        same = alike.get(key)
-        if same is None:
-            alike[key] = (watcher.front, [watcher])
+        entry = by_reply.get(key)
+        if entry is None:
+            by_reply[key] = (watcher.front, [watcher])
         else:
-            same[1].append(watcher)
+            entry[1].append(watcher)
     encoded: dict[tuple[int, int], tuple[int, bytes]] = {}
-    for (_, filters, first), (front, watchers) in alike.items():
+    for (_, filters, first), (front, watchers) in by_reply.items():
         reply = encoded.get((filters, first))
         if reply is None:
             fields = [
-                event_field(change, filters & PREV != 0 and revision > compacted)
+                encode_event_field(change, filters & PREV != 0 and revision > compacted)
                 for revision, change in matched[first:]
                 if not filters & (NODELETE if change[0] else NOPUT)
             ]

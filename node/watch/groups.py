@@ -7,7 +7,7 @@ from typing import Final
 from kvorum.node.links.events import Change
 from kvorum.node.links.watches import encode_events
 from kvorum.node.watch.ranges import RangeIndex
-from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher, event_field
+from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher, encode_event_field
 
 PREV_BIT: Final = 1 << 16  # above any front's number
 
@@ -28,21 +28,21 @@ class Groups:
         if group is None:
             group = front.groups[key] = Group(self._next, front, *key)
             self._next += 1
-            of_range = self._index.get(group.key_range)
-            if of_range is None:
+            in_range = self._index.get(group.key_range)
+            if in_range is None:
                 self._index.add(group.key_range, {group.number: group})
             else:
-                of_range[group.number] = group
+                in_range[group.number] = group
         group.members[watcher] = None
-        watcher.home = group
-        watcher.place = Phase.LIVE
+        watcher.container = group
+        watcher.phase = Phase.LIVE
         self.watchers += 1
         return group
 
     def leave(self, watcher: Watcher) -> None:
         """Removes a cancelled live watcher."""
-        group: Group = watcher.home
-        watcher.home = None
+        group: Group = watcher.container
+        watcher.container = None
         del group.members[watcher]
         self.watchers -= 1
         if not group.members:
@@ -55,10 +55,10 @@ class Groups:
         """
         watchers: list[Watcher] = []
         for group in list(front.groups.values()):
-            position = max(group.served, complete_to) + 1
+            position = max(group.last_served_revision, complete_to) + 1
             for watcher in group.members:
                 watcher.position = position
-                watcher.home = None
+                watcher.container = None
             watchers += group.members
             self._drop(group)
         self.watchers -= len(watchers)
@@ -66,10 +66,10 @@ class Groups:
 
     def _drop(self, group: Group) -> None:
         del group.front.groups[group.key_range, group.flags]
-        of_range = self._index.get(group.key_range)
-        assert of_range is not None
-        del of_range[group.number]
-        if not of_range:
+        in_range = self._index.get(group.key_range)
+        assert in_range is not None
+        del in_range[group.number]
+        if not in_range:
             self._index.remove(group.key_range)
 
     def deliver(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
@@ -90,76 +90,76 @@ class Groups:
             (group,) = matched[0].values()
             if not group.skips[is_delete]:
                 outbox = group.front.outbox
-                if not outbox.has_room():
+                if not outbox.has_capacity():
                     return [group.front]
-                outbox.push(encode_events(revision, [group.number], 1, event_field(change, group.wants_prev)))
-                group.served = revision
+                outbox.push(encode_events(revision, [group.number], 1, encode_event_field(change, group.wants_prev)))
+                group.last_served_revision = revision
             return []
         has_prev = change[3] is not None
         # (front, with previous value) -> the groups that get the same bytes
-        alike: dict[int, tuple[FrontWatches, list[Group]]] = {}
-        for of_range in matched:
-            for group in of_range.values():
+        by_reply: dict[int, tuple[FrontWatches, list[Group]]] = {}
+        for in_range in matched:
+            for group in in_range.values():
                 if group.skips[is_delete]:
                     continue
                 key = group.front.number | PREV_BIT if has_prev and group.wants_prev else group.front.number
-                same = alike.get(key)
-                if same is None:
-                    alike[key] = (group.front, [group])
+                entry = by_reply.get(key)
+                if entry is None:
+                    by_reply[key] = (group.front, [group])
                 else:
-                    same[1].append(group)
-        without = with_prev = b""
-        full: list[FrontWatches] = []
-        for key, (front, groups) in alike.items():
-            if not front.outbox.has_room():
-                full.append(front)
+                    entry[1].append(group)
+        without_prev = with_prev = b""
+        blocked_fronts: list[FrontWatches] = []
+        for key, (front, groups) in by_reply.items():
+            if not front.outbox.has_capacity():
+                blocked_fronts.append(front)
                 continue
             if key & PREV_BIT:
-                events = with_prev = with_prev or event_field(change, True)
+                events = with_prev = with_prev or encode_event_field(change, True)
             else:
-                events = without = without or event_field(change, False)
+                events = without_prev = without_prev or encode_event_field(change, False)
             front.outbox.push(encode_events(revision, [group.number for group in groups], 1, events))
             for group in groups:
-                group.served = revision
-        return full
+                group.last_served_revision = revision
+        return blocked_fronts
 
     def _deliver_many(self, revision: int, changes: list[Change]) -> list[FrontWatches]:
         match = self._index.match
-        wanted: dict[int, tuple[Group, list[int]]] = {}
-        for place, change in enumerate(changes):
+        matched_by_group: dict[int, tuple[Group, list[int]]] = {}
+        for index, change in enumerate(changes):
             is_delete = change[0]
-            for of_range in match(change[1]):
-                for number, group in of_range.items():
+            for in_range in match(change[1]):
+                for number, group in in_range.items():
                     if group.skips[is_delete]:
                         continue
-                    places = wanted.get(number)
-                    if places is None:
-                        wanted[number] = (group, [place])
+                    entry_indexes = matched_by_group.get(number)
+                    if entry_indexes is None:
+                        matched_by_group[number] = (group, [index])
                     else:
-                        places[1].append(place)
+                        entry_indexes[1].append(index)
         # Groups of one front with the same events share the bytes; most match all events or one.
-        alike: dict[tuple[int, bool, tuple[int, ...]], tuple[FrontWatches, list[Group]]] = {}
-        for group, chosen_places in wanted.values():
-            shared = (group.front.number, group.wants_prev, tuple(chosen_places))
-            same = alike.get(shared)
-            if same is None:
-                alike[shared] = (group.front, [group])
+        by_reply: dict[tuple[int, bool, tuple[int, ...]], tuple[FrontWatches, list[Group]]] = {}
+        for group, chosen_indexes in matched_by_group.values():
+            shared = (group.front.number, group.wants_prev, tuple(chosen_indexes))
+            entry = by_reply.get(shared)
+            if entry is None:
+                by_reply[shared] = (group.front, [group])
             else:
-                same[1].append(group)
-        full: list[FrontWatches] = []
+                entry[1].append(group)
+        blocked_fronts: list[FrontWatches] = []
         fields: dict[tuple[int, bool], bytes] = {}
-        for (_, prev, chosen), (front, groups) in alike.items():
-            if not front.outbox.has_room():
-                full.append(front)
+        for (_, prev, chosen), (front, groups) in by_reply.items():
+            if not front.outbox.has_capacity():
+                blocked_fronts.append(front)
                 continue
             parts: list[bytes] = []
-            for place in chosen:
-                field = fields.get((place, prev))
+            for index in chosen:
+                field = fields.get((index, prev))
                 if field is None:
-                    field = fields[place, prev] = event_field(changes[place], prev)
+                    field = fields[index, prev] = encode_event_field(changes[index], prev)
                 parts.append(field)
             numbers = [group.number for group in groups]
             front.outbox.push(encode_events(revision, numbers, len(parts), b"".join(parts)))
             for group in groups:
-                group.served = revision
-        return full
+                group.last_served_revision = revision
+        return blocked_fronts

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from kvorum.node.links.frames import SECTION, Frame, Kind, Process, sections
+from kvorum.node.links.frames import SECTION, Frame, Kind, Process, iter_sections
 from kvorum.node.links.link import Streams
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import Registry
@@ -18,8 +18,8 @@ from kvorum.node.watch.ring import RING_BYTES
 RINGS_BYTES: Final = 2 * RING_BYTES
 """All ring buffers together."""
 
-SWEEP_S: Final = 5.0
-"""Idle registries get a turn this often, to unsubscribe from events."""
+SWEEP_INTERVAL_S: Final = 5.0
+"""Idle registries run this often, to unsubscribe from events."""
 
 
 class _FrontLink:
@@ -33,8 +33,8 @@ class _FrontLink:
         self._parts: list[bytes] = []
         self._size_bytes = 0
 
-    def is_open(self, keyspace_id: int) -> bool:
-        if self.outlet.open():
+    def has_credit(self, keyspace_id: int) -> bool:
+        if self.outlet.has_credit():
             return True
         self.blocked[keyspace_id] = None
         return False
@@ -53,7 +53,7 @@ class _FrontLink:
 
 
 class KeyspaceRegistries:
-    """Only registries with input or unfinished work get a turn."""
+    """Only registries with input or unfinished work are run."""
 
     def __init__(self, fronts: Iterable[int], links: Streams) -> None:
         self._links = links
@@ -61,7 +61,7 @@ class KeyspaceRegistries:
         self.registries: dict[int, Registry] = {}
         self._due: dict[int, None] = {}
         self._backlogs: set[int] = set()
-        self._asks: list[bytes] = []
+        self._requests: list[bytes] = []
         self._unconsumed_bytes = 0
         self._ring_bytes = RING_BYTES
         self._sweep_at = 0.0
@@ -69,7 +69,7 @@ class KeyspaceRegistries:
     def on_events(self, frame: Frame) -> None:
         """Takes a KEYSPACE_EVENTS frame."""
         self._unconsumed_bytes += frame.end - frame.start
-        for keyspace_id, payload in sections(frame.data):
+        for keyspace_id, payload in iter_sections(frame.data):
             if payload:
                 self.registries[keyspace_id].on_events(payload, 0)
                 self._due[keyspace_id] = None
@@ -77,14 +77,14 @@ class KeyspaceRegistries:
                 self._drop(keyspace_id)
 
     def on_watches(self, frame: Frame) -> None:
-        """Takes a KEYSPACE_WATCHES frame."""
+        """Handles a front's KEYSPACE_WATCHES frame."""
         link = self._fronts[frame.sender]
-        for scope, payload in sections(frame.data):
+        for scope, payload in iter_sections(frame.data):
             number = scope << 8 | frame.sender
             if payload and scope not in link.scopes:
                 keyspace_id = link.scopes[scope] = int.from_bytes(payload[:8])
                 self._registry(keyspace_id).add_front(
-                    number, partial(link.is_open, keyspace_id), partial(link.add, scope)
+                    number, partial(link.has_credit, keyspace_id), partial(link.add, scope)
                 )
             elif scope not in link.scopes:
                 continue
@@ -96,28 +96,28 @@ class KeyspaceRegistries:
                 registry.remove_front(number)
                 del link.scopes[scope]
 
-    def turn(self, now_s: float) -> bool:
-        """See `Registry.turn`."""
+    def run_once(self, now_s: float) -> bool:
+        """See `Registry.run_once`."""
         due, self._due = self._due, {}
         for link in self._fronts.values():
-            if link.blocked and link.outlet.open():
+            if link.blocked and link.outlet.has_credit():
                 due |= link.blocked
                 link.blocked.clear()
         if now_s >= self._sweep_at:
-            self._sweep_at = now_s + SWEEP_S
+            self._sweep_at = now_s + SWEEP_INTERVAL_S
             due |= dict.fromkeys(self.registries)
         for keyspace_id in due:
             if (registry := self.registries.get(keyspace_id)) is not None:
-                if registry.turn(now_s):
+                if registry.run_once(now_s):
                     self._due[keyspace_id] = None
                 (self._backlogs.add if registry.has_backlog else self._backlogs.discard)(keyspace_id)
                 if registry.is_unused:
                     self._drop(keyspace_id)
         for link in self._fronts.values():
             link.flush()
-        if self._asks:
-            self._links.send_control(Process.APPLY, Kind.KEYSPACE_WATCH_ASK, b"".join(self._asks))
-            self._asks.clear()
+        if self._requests:
+            self._links.send_control(Process.APPLY, Kind.KEYSPACE_WATCH_REQUEST, b"".join(self._requests))
+            self._requests.clear()
         if self._unconsumed_bytes and not self._backlogs:  # credit bounds the backlogs
             self._links.consume(Process.APPLY, Kind.KEYSPACE_EVENTS, self._unconsumed_bytes)
             self._unconsumed_bytes = 0
@@ -125,12 +125,12 @@ class KeyspaceRegistries:
 
     def _registry(self, keyspace_id: int) -> Registry:
         if keyspace_id not in self.registries:
-            self.registries[keyspace_id] = Registry(partial(self._ask, keyspace_id), self._ring_bytes)
-            self._share_rings()
+            self.registries[keyspace_id] = Registry(partial(self._send_request, keyspace_id), self._ring_bytes)
+            self._resize_rings()
         return self.registries[keyspace_id]
 
-    def _ask(self, keyspace_id: int, payload: bytes) -> None:
-        self._asks += (SECTION.pack(keyspace_id, len(payload)), payload)
+    def _send_request(self, keyspace_id: int, payload: bytes) -> None:
+        self._requests += (SECTION.pack(keyspace_id, len(payload)), payload)
 
     def _drop(self, keyspace_id: int) -> None:
         registry = self.registries.pop(keyspace_id)
@@ -139,9 +139,9 @@ class KeyspaceRegistries:
                 link.scopes = {scope: other for scope, other in link.scopes.items() if other != keyspace_id}
         registry.close()
         self._backlogs.discard(keyspace_id)
-        self._share_rings()
+        self._resize_rings()
 
-    def _share_rings(self) -> None:
+    def _resize_rings(self) -> None:
         ring_bytes = RINGS_BYTES >> len(self.registries).bit_length()
         if ring_bytes != self._ring_bytes:
             self._ring_bytes = ring_bytes

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from kvorum.node.links.events import Change
 from kvorum.node.links.watches import NODELETE, NOPUT, PREV
-from kvorum.node.watch.watcher import FrontWatches, Group, Watcher, event_field
+from kvorum.node.watch.watcher import FrontWatches, Group, Watcher, encode_event_field
 from kvorum.ranges import FROM_KEY
 
 SLICE_EVENTS: Final = 2048
@@ -54,21 +54,21 @@ class LargeRevision:
         reading the revision again. Recipients may be cancelled between slices.
         """
         filters = NOPUT | NODELETE | (PREV if with_prev else 0)
-        alike: dict[tuple[FrontWatches, int, int, int], list[R]] = {}
+        by_reply: dict[tuple[FrontWatches, int, int, int], list[R]] = {}
         for number, recipient in enumerate(recipients, 1):
             start, end = recipient.key_range
             first = bisect_left(self._keys, start)
             last = len(self._keys) if end == FROM_KEY else bisect_left(self._keys, end or start + b"\0")
             if first < last:
-                alike.setdefault((recipient.front, first, last, recipient.flags & filters), []).append(recipient)
+                by_reply.setdefault((recipient.front, first, last, recipient.flags & filters), []).append(recipient)
             if number % SLICE_EVENTS == 0:
                 yield True
         work = 0
-        for (front, first, last, flags), same in alike.items():
+        for (front, first, last, flags), sharing in by_reply.items():
             yield from self._encode(bool(flags & PREV))
-            while not front.outbox.has_room():
+            while not front.outbox.has_capacity():
                 yield False
-            active = [recipient for recipient in same if recipient.is_active]
+            active = [recipient for recipient in sharing if recipient.is_active]
             if active and (fields := self._select(first, last, flags)):
                 front.outbox.push(encode(active, len(fields), b"".join(fields)))
             work += last - first
@@ -79,11 +79,13 @@ class LargeRevision:
     def _encode(self, with_prev: bool) -> Steps:
         fields = self._fields.setdefault(with_prev, [])
         while changes := self._changes[len(fields) : len(fields) + SLICE_EVENTS]:
-            fields += [event_field(change, with_prev) for change in changes]
+            fields += [encode_event_field(change, with_prev) for change in changes]
             yield True
 
     def _select(self, first: int, last: int, flags: int) -> list[bytes]:
         positions = sorted(self._by_key[first:last])
         if flags & (NOPUT | NODELETE):
-            positions = [at for at in positions if not flags & (NODELETE if self._changes[at][0] else NOPUT)]
+            positions = [
+                position for position in positions if not flags & (NODELETE if self._changes[position][0] else NOPUT)
+            ]
         return list(map(self._fields[bool(flags & PREV)].__getitem__, positions))

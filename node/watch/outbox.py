@@ -10,15 +10,15 @@ FRAME_BYTES: Final = 1 << 20
 
 
 class Outbox:
-    """The ordered item queue of one front. `is_open()` and `send(payload)` use the link.
+    """The ordered item queue of one front. `has_credit()` and `send(payload)` use the link.
 
-    Responses are queued even without credit, since the front limits its requests; events only while `has_room`.
+    Responses are queued even without credit, since the front limits its requests; events only while `has_capacity`.
     """
 
-    __slots__ = ("_is_open", "_items", "_send", "size_bytes")
+    __slots__ = ("_has_credit", "_items", "_send", "size_bytes")
 
-    def __init__(self, is_open: Callable[[], bool], send: Callable[[bytes], None]) -> None:
-        self._is_open = is_open
+    def __init__(self, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
+        self._has_credit = has_credit
         self._send = send
         self._items: list[bytes] = []
         self.size_bytes = 0
@@ -28,18 +28,18 @@ class Outbox:
         self._items.append(item)
         self.size_bytes += len(item)
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether more events may be pushed. Sends a frame if one is full."""
-        if not self._is_open():
+        if not self._has_credit():
             return False
         if self.size_bytes >= FRAME_BYTES:
             self.flush()
-            return self._is_open()
+            return self._has_credit()
         return True
 
     def flush(self) -> None:
         """Sends the queued items, subject to credit."""
-        if self._items and self._is_open():
+        if self._items and self._has_credit():
             payload = b"".join(self._items)
             self._items.clear()
             self.size_bytes = 0

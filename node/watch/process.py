@@ -14,13 +14,13 @@ from typing import Any, Final
 from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
-from kvorum.node.links.state import answer
+from kvorum.node.links.state import state_response
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.watch.keyspaces import KeyspaceRegistries
 from kvorum.node.watch.registry import Registry
 from kvorum.runtime import malloc
 
-PATIENCE_S: Final = 0.5
+MAX_POLL_TIMEOUT_S: Final = 0.5
 """The maximum poll timeout; the supervisor expects a heartbeat every second."""
 
 
@@ -30,39 +30,38 @@ class Watch:
     def __init__(self, fronts: Sequence[int], links: Streams, now: Callable[[], float]) -> None:
         self._links = links
         self._now = now
-        self._registry = Registry(self._ask)
+        self._registry = Registry(self._send_request)
         self._named = KeyspaceRegistries(fronts, links)
         self._busy = False
         self._unconsumed_bytes = 0
         for front in fronts:
             outlet = links.outlet(front, Kind.DELIVERIES)
-            self._registry.add_front(front, outlet.open, self._sender(front))
+            self._registry.add_front(front, outlet.has_credit, self._sender(front))
 
     def start(self) -> None:
-        """Opens the event stream. Call `turn` afterwards."""
-        self._links.open(Process.APPLY, Kind.EVENTS)
-        self._links.open(Process.APPLY, Kind.KEYSPACE_EVENTS)
+        """Opens the event stream. Call `run_once` afterwards."""
+        self._links.open_inlet(Process.APPLY, Kind.EVENTS)
+        self._links.open_inlet(Process.APPLY, Kind.KEYSPACE_EVENTS)
 
-    def _ask(self, payload: bytes) -> None:
-        self._links.send_control(Process.APPLY, Kind.WATCH_ASK, payload)
+    def _send_request(self, payload: bytes) -> None:
+        self._links.send_control(Process.APPLY, Kind.WATCH_REQUEST, payload)
 
     def _sender(self, front: int) -> Callable[[bytes], None]:
         return lambda payload: self._links.send(front, Kind.DELIVERIES, payload)
 
-    def patience_s(self) -> float:
-        """The poll timeout: time until work is next due."""
-        return 0 if self._busy else PATIENCE_S
+    def poll_timeout_s(self) -> float:
+        return 0 if self._busy else MAX_POLL_TIMEOUT_S
 
-    def turn(self, arrivals: Arrivals) -> None:
+    def run_once(self, arrivals: Arrivals) -> None:
         """Runs one loop iteration: handles received frames and one catch-up slice."""
         links = self._links
         for frame in arrivals.control:
-            assert frame.kind == Kind.STATE_ASK, f"watch got a control frame of kind {frame.kind}"
-            links.send_control(frame.sender, Kind.STATE, answer(frame, self._state()))
+            assert frame.kind == Kind.STATE_REQUEST, f"watch got a control frame of kind {frame.kind}"
+            links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state_report()))
         for frame in arrivals.data:
             self._on_frame(frame)
-        self._busy = self._registry.turn(self._now())
-        if self._named.registries and self._named.turn(self._now()):
+        self._busy = self._registry.run_once(self._now())
+        if self._named.registries and self._named.run_once(self._now()):
             self._busy = True
         if self._unconsumed_bytes and not self._registry.has_backlog:  # credit bounds the backlog
             links.consume(Process.APPLY, Kind.EVENTS, self._unconsumed_bytes)
@@ -80,7 +79,7 @@ class Watch:
             assert frame.kind == Kind.WATCHES, f"watch got a frame of kind {frame.kind}"
             self._registry.on_watches(frame.sender, frame.data, HEADER_BYTES)
 
-    def _state(self) -> dict[str, Any]:
+    def _state_report(self) -> dict[str, Any]:
         registry = self._registry
         registries = [registry, *self._named.registries.values()]
         return {
@@ -88,8 +87,12 @@ class Watch:
             "registrations": registry.watchers,
             "pending_bytes": registry.pending_bytes,
             "metrics": {
-                "etcd_debugging_mvcc_slow_watcher_total": sum(one.behind for one in registries),
-                "etcd_debugging_mvcc_pending_events_total": sum(one.pending_events for one in registries),
+                "etcd_debugging_mvcc_slow_watcher_total": sum(
+                    each_registry.unsynced_count for each_registry in registries
+                ),
+                "etcd_debugging_mvcc_pending_events_total": sum(
+                    each_registry.pending_events for each_registry in registries
+                ),
             },
         }
 
@@ -107,8 +110,8 @@ def main(child: ChildContext) -> None:
         gc.freeze()
         gc.disable()
         reader = BlockingReader(links, child.lifeline)
-        while (arrivals := reader.wait(watch.patience_s())) is not None:
+        while (arrivals := reader.wait(watch.poll_timeout_s())) is not None:
             child.lifeline.beat(time.monotonic())
-            watch.turn(arrivals)
+            watch.run_once(arrivals)
     finally:
         links.close()

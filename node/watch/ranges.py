@@ -92,7 +92,7 @@ class RangeIndex(Generic[T]):
             if key in self._keys:
                 values.append(self._keys[key])
             if self._root is not None:
-                _stab(self._root, key, values)
+                _collect_containing(self._root, key, values)
             found = tuple(values)
             if len(key) <= CACHED_KEY_BYTES:
                 if len(self._cache) >= CACHED_KEYS:
@@ -101,7 +101,7 @@ class RangeIndex(Generic[T]):
         return found
 
 
-def _stab(root: _Node[T], key: bytes, found: list[T]) -> None:
+def _collect_containing(root: _Node[T], key: bytes, found: list[T]) -> None:
     stack: list[_Node[T]] = [root]
     while stack:
         node = stack.pop()
@@ -116,7 +116,7 @@ def _stab(root: _Node[T], key: bytes, found: list[T]) -> None:
                 stack.append(node.right)
 
 
-def _less(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
+def _sorts_before(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
     """Whether (start, end) sorts before the node; an unbounded end sorts last."""
     if start != node.start:
         return start < node.start
@@ -126,7 +126,7 @@ def _less(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
 def _insert(node: _Node[T] | None, start: bytes, end: bytes | None, value: T) -> _Node[T]:
     if node is None:
         return _Node(start, end, value)
-    if _less(start, end, node):
+    if _sorts_before(start, end, node):
         node.left = _insert(node.left, start, end, value)
     else:
         node.right = _insert(node.right, start, end, value)
@@ -144,7 +144,7 @@ def _remove(node: _Node[T] | None, start: bytes, end: bytes | None) -> _Node[T] 
         successor.left = node.left
         successor.right = right
         return _balance(successor)
-    if _less(start, end, node):
+    if _sorts_before(start, end, node):
         node.left = _remove(node.left, start, end)
     else:
         node.right = _remove(node.right, start, end)
@@ -163,7 +163,7 @@ def _height(node: _Node[T] | None) -> int:
     return 0 if node is None else node.height
 
 
-def _measure(node: _Node[T]) -> None:
+def _update_augmentation(node: _Node[T]) -> None:
     """Recomputes height and greatest end from the children."""
     left, right = node.left, node.right
     node.height = 1 + max(_height(left), _height(right))
@@ -178,18 +178,18 @@ def _measure(node: _Node[T]) -> None:
 
 def _balance(node: _Node[T]) -> _Node[T]:
     left, right = node.left, node.right
-    lean = _height(left) - _height(right)
-    if lean > 1:
+    balance_factor = _height(left) - _height(right)
+    if balance_factor > 1:
         assert left is not None
         if _height(left.left) < _height(left.right):
             node.left = _rotate_left(left)
         return _rotate_right(node)
-    if lean < -1:
+    if balance_factor < -1:
         assert right is not None
         if _height(right.right) < _height(right.left):
             node.right = _rotate_right(right)
         return _rotate_left(node)
-    _measure(node)
+    _update_augmentation(node)
     return node
 
 
@@ -198,8 +198,8 @@ def _rotate_right(node: _Node[T]) -> _Node[T]:
     assert top is not None
     node.left = top.right
     top.right = node
-    _measure(node)
-    _measure(top)
+    _update_augmentation(node)
+    _update_augmentation(top)
     return top
 
 
@@ -208,6 +208,6 @@ def _rotate_left(node: _Node[T]) -> _Node[T]:
     assert top is not None
     node.right = top.left
     top.left = node
-    _measure(node)
-    _measure(top)
+    _update_augmentation(node)
+    _update_augmentation(top)
     return top

@@ -2,7 +2,7 @@
 
 A registration is confirmed at a *marker*, where this process is exactly at the store's revision. It is then live,
 behind (served from the ring buffer or the store's history), or waiting for a future revision. Its position is its next
-undelivered revision, by which `_place` files it:
+undelivered revision, by which `_assign_phase` files it:
 
     position > revision + 1    future
     position = revision + 1    live, in a group
@@ -31,15 +31,15 @@ from kvorum.node.links.events import (
     MarkerRequest,
     Revision,
     RevisionChanges,
-    decode,
-    encode_ask,
+    decode_items,
+    encode_request,
 )
 from kvorum.node.links.watches import (
     Create,
     decode_watches,
-    encode_answered,
     encode_behind,
     encode_compacted,
+    encode_completed,
     encode_events,
     encode_failed,
     encode_live,
@@ -59,10 +59,10 @@ LINGER_S: Final = 10.0
 
 
 class Registry:
-    """The state and logic of the watch process. `ask(payload)` sends a WATCH_ASK to apply."""
+    """The state and logic of the watch process. `send_request(payload)` sends a WATCH_REQUEST to apply."""
 
-    def __init__(self, ask: Callable[[bytes], None], ring_bytes: int = RING_BYTES) -> None:
-        self._ask = ask
+    def __init__(self, send_request: Callable[[bytes], None], ring_bytes: int = RING_BYTES) -> None:
+        self._send_request = send_request
         self._fronts: dict[int, FrontWatches] = {}
         self._groups = Groups()
         self._ring = Ring(ring_bytes)
@@ -74,15 +74,15 @@ class Registry:
         self.compacted = -1
         self._wants_events = False
         self._wants_prev = False
-        self._wanting_prev = 0
+        self._prev_kv_watchers = 0
         self._last_wanted_events_s = self._last_wanted_prev_s = 0.0
-        self._next_ask = 1
+        self._next_request_id = 1
         self._marker_request = 0
         """The marker request in flight, or 0."""
         self._history_request = 0
-        self._unasked: list[tuple[FrontWatches, Watcher | None]] = []
-        self._asked: list[tuple[FrontWatches, Watcher | None]] = []
-        self._work: Steps | None = None  # the delivery of a large revision
+        self._awaiting_request: list[tuple[FrontWatches, Watcher | None]] = []
+        self._awaiting_marker: list[tuple[FrontWatches, Watcher | None]] = []
+        self._large_delivery: Steps | None = None  # the delivery of a large revision
         self._items: deque[Iterator[Revision | Marker | History | Gap]] = deque()  # frames that wait behind it
         self._large: LargeRevision | None = None  # the last live one, for watchers whose streams it has filled
         self._large_until_s = 0.0
@@ -92,14 +92,14 @@ class Registry:
         self.events = 0
         """Events received from apply."""
 
-    def add_front(self, number: int, is_open: Callable[[], bool], send: Callable[[bytes], None]) -> None:
-        """Registers a front by process number. `is_open` and `send` use its DELIVERIES stream."""
-        self._fronts[number] = FrontWatches(number, Outbox(is_open, send))
+    def add_front(self, number: int, has_credit: Callable[[], bool], send: Callable[[bytes], None]) -> None:
+        """Registers a front by process number. `has_credit` and `send` use its DELIVERIES stream."""
+        self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 
     def remove_front(self, number: int) -> None:
         """Cancels all registrations of a front."""
         for watcher in list(self._fronts.pop(number).watchers.values()):
-            self._forget(watcher)
+            self._remove_watcher(watcher)
 
     def resize(self, ring_bytes: int) -> None:
         """Changes the limit of the ring buffer."""
@@ -110,7 +110,7 @@ class Registry:
         """Breaks all reference cycles."""
         for number in list(self._fronts):
             self.remove_front(number)
-        self._work = None
+        self._large_delivery = None
 
     @property
     def is_unused(self) -> bool:
@@ -118,7 +118,7 @@ class Registry:
         return not (self._fronts or self._wants_events or self._marker_request or self._history_request)
 
     @property
-    def behind(self) -> int:
+    def unsynced_count(self) -> int:
         """The number of unsynced registrations."""
         stalled = sum(len(front.stalled) for front in self._fronts.values())
         return len(self._ring_lane) + len(self._history_lane) + len(self._queued) + stalled
@@ -135,18 +135,18 @@ class Registry:
 
     # requests from the fronts
 
-    def on_watches(self, number: int, data: bytes, at: int) -> None:
-        """A WATCHES frame of a front; its payload begins at offset `at`."""
+    def on_watches(self, number: int, data: bytes, offset: int) -> None:
+        """A WATCHES frame of a front; its payload begins at offset `offset`."""
         front = self._fronts[number]
-        for item in decode_watches(data, at):
+        for item in decode_watches(data, offset):
             if item is None:
-                self._unasked.append((front, None))
+                self._awaiting_request.append((front, None))
             elif isinstance(item, Create):
                 self._create(front, item)
             else:
                 watcher = front.watchers.get(item)
                 if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
-                    self._forget(watcher)
+                    self._remove_watcher(watcher)
 
     def _create(self, front: FrontWatches, create: Create) -> None:
         handle, key, range_end, start, flags = create
@@ -154,12 +154,12 @@ class Registry:
         watcher = Watcher(front, handle, (key, range_end), start, flags)
         front.watchers[handle] = watcher
         self.watchers += 1
-        self._wanting_prev += watcher.wants_prev
-        self._unasked.append((front, watcher))
+        self._prev_kv_watchers += watcher.wants_prev
+        self._awaiting_request.append((front, watcher))
 
-    def _forget(self, watcher: Watcher) -> None:
+    def _remove_watcher(self, watcher: Watcher) -> None:
         """Removes a registration in any phase."""
-        match watcher.place:
+        match watcher.phase:
             case Phase.LIVE:
                 self._groups.leave(watcher)
             case Phase.RING:
@@ -175,24 +175,24 @@ class Registry:
                 del self._queued[watcher]
             case Phase.STALLED:
                 del watcher.front.stalled[watcher]
-            case Phase.ASKED:
+            case Phase.PENDING:
                 pass  # it still gets its response
-            case Phase.GONE:
+            case Phase.CANCELLED:
                 raise AssertionError("a registration ended twice")
-        watcher.place = Phase.GONE
+        watcher.phase = Phase.CANCELLED
         del watcher.front.watchers[watcher.handle]
         self.watchers -= 1
-        self._wanting_prev -= watcher.wants_prev
+        self._prev_kv_watchers -= watcher.wants_prev
 
     # events from apply
 
-    def on_events(self, data: bytes, at: int) -> None:
-        """An EVENTS frame; its payload begins at offset `at`."""
-        self._items.append(decode(data, at))
-        self._take_items()
+    def on_events(self, data: bytes, offset: int) -> None:
+        """An EVENTS frame; its payload begins at offset `offset`."""
+        self._items.append(decode_items(data, offset))
+        self._process_items()
 
-    def _take_items(self) -> None:
-        while self._items and self._work is None:
+    def _process_items(self) -> None:
+        while self._items and self._large_delivery is None:
             for item in self._items[0]:
                 if type(item) is Revision:
                     self._on_revision(item)
@@ -203,7 +203,7 @@ class Registry:
                 else:
                     assert type(item) is Gap
                     self._on_gap(item)
-                if self._work is not None:
+                if self._large_delivery is not None:
                     return
             self._items.popleft()
 
@@ -211,14 +211,14 @@ class Registry:
         revision, has_prev, changes, size_bytes = item
         assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
         if self._future and self._future.keys()[0] <= revision:
-            self._wake(revision)
+            self._activate_future(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
         if len(changes) > 1 and is_large(changes):
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
-            self._work = self._deliver_large(self._large)
+            self._large_delivery = self._deliver_large(self._large)
             return
-        full = self._groups.deliver(revision, changes)
-        for front in full:
+        blocked_fronts = self._groups.deliver(revision, changes)
+        for front in blocked_fronts:
             if front.groups:
                 self._stall(front)
         self.revision = revision
@@ -233,170 +233,170 @@ class Registry:
         self.revision = large.revision
         self.events += len(large)
 
-    def _wake(self, revision: int) -> None:
+    def _activate_future(self, revision: int) -> None:
         """Activates the future watchers up to this revision, before it is delivered."""
         future = self._future
         while future and future.keys()[0] <= revision:
             for watcher in future.popitem(0)[1]:
-                self._place(watcher)
+                self._assign_phase(watcher)
 
     def _stall(self, front: FrontWatches) -> None:
         """A front is out of credit: its live registrations fall behind until it grants more."""
         front.outbox.push(encode_behind())
         for watcher in self._groups.dissolve(front, self.revision):
-            watcher.place = Phase.STALLED
+            watcher.phase = Phase.STALLED
             front.stalled[watcher] = None
 
     def _on_gap(self, gap: Gap) -> None:
         assert gap.start == self.revision, f"a gap begins at {gap.start}, this is {self.revision}"
-        fallen: list[Watcher] = []
+        unsynced: list[Watcher] = []
         for front in self._fronts.values():
             if front.groups:
                 front.outbox.push(encode_behind())
-                fallen += self._groups.dissolve(front, self.revision)
+                unsynced += self._groups.dissolve(front, self.revision)
         self._skip_to(gap.end)
-        for watcher in fallen:
-            self._place(watcher)
+        for watcher in unsynced:
+            self._assign_phase(watcher)
 
     def _skip_to(self, revision: int) -> None:
         """Resumes the stream after `revision`. No watcher may be live."""
         self._ring.reset(revision)
         self.revision = revision
         for watcher in self._ring_lane.take_below(revision + 1):
-            self._place(watcher)
-        self._wake(revision)
+            self._assign_phase(watcher)
+        self._activate_future(revision)
 
     def _on_marker(self, marker: Marker) -> None:
-        assert marker.ask == self._marker_request
+        assert marker.request_id == self._marker_request
         self._marker_request = 0
         self.compacted = marker.compacted
         if marker.revision != self.revision:
             assert marker.revision > self.revision and not self._groups.watchers, "events were lost before a marker"
             self._skip_to(marker.revision)
-        asked, self._asked = self._asked, []
-        for front, watcher in asked:
-            front.outbox.push(encode_answered(1, self.revision, marker.with_users))
-            if watcher is None or watcher.place is Phase.GONE:
+        awaiting, self._awaiting_marker = self._awaiting_marker, []
+        for front, watcher in awaiting:
+            front.outbox.push(encode_completed(1, self.revision, marker.auth_enabled))
+            if watcher is None or watcher.phase is Phase.CANCELLED:
                 continue
             if watcher.position == 0:
                 watcher.position = self.revision + 1
             elif watcher.position < self.compacted:
-                self._end_compacted(watcher)
+                self._cancel_compacted(watcher)
                 continue
-            self._place(watcher)
+            self._assign_phase(watcher)
 
-    def _end_compacted(self, watcher: Watcher) -> None:
-        self._end(watcher, encode_compacted(watcher.handle, self.compacted))
+    def _cancel_compacted(self, watcher: Watcher) -> None:
+        self._cancel(watcher, encode_compacted(watcher.handle, self.compacted))
 
-    def _end(self, watcher: Watcher, item: bytes) -> None:
+    def _cancel(self, watcher: Watcher, item: bytes) -> None:
         watcher.front.outbox.push(item)
-        watcher.place = Phase.ASKED  # no longer in any container
-        self._forget(watcher)
+        watcher.phase = Phase.PENDING  # no longer in any container
+        self._remove_watcher(watcher)
 
     def _on_history(self, history: History) -> None:
-        assert history.ask == self._history_request
+        assert history.request_id == self._history_request
         self._history_request = 0
         self.compacted = max(self.compacted, history.compacted)
         lane = self._history_lane
-        if history.refused:
+        if history.is_compacted:
             for watcher in lane.take_below(self.compacted):
-                self._end_compacted(watcher)
+                self._cancel_compacted(watcher)
         elif history.error:
             for watcher in lane.take_at(history.start):
-                self._end(watcher, encode_failed(watcher.handle, history.error))
+                self._cancel(watcher, encode_failed(watcher.handle, history.error))
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
             self._catch_up(lane, history.start, history.end, history.revisions)
-        if self._work is None:
-            self._place_queued()
+        if self._large_delivery is None:
+            self._assign_queued()
 
-    def _place_queued(self) -> None:
+    def _assign_queued(self) -> None:
         if not self._history_request:
             queued, self._queued = self._queued, {}
             for watcher in queued:
-                self._place(watcher)
+                self._assign_phase(watcher)
 
     def _catch_up(self, lane: Lane, start: int, end: int, revisions: list[RevisionChanges]) -> None:
         """Serves a lane from the revisions of [start, end], up to and including the first large one."""
-        first_large = next((at for at, (_, changes) in enumerate(revisions) if is_large(changes)), None)
+        first_large = next((index for index, (_, changes) in enumerate(revisions) if is_large(changes)), None)
         small_end = end if first_large is None else revisions[first_large][0] - 1
-        served, refused = lane.deliver(start, small_end, revisions[:first_large], self.revision, self.compacted)
-        self._hold(refused)
+        served, blocked = lane.deliver(start, small_end, revisions[:first_large], self.revision, self.compacted)
+        self._mark_stalled(blocked)
         if first_large is not None and served == small_end:
-            self._work = self._catch_up_large(lane, LargeRevision(*revisions[first_large], has_prev=True))
+            self._large_delivery = self._catch_up_large(lane, LargeRevision(*revisions[first_large], has_prev=True))
         else:
-            self._leave(lane, served)
+            self._reassign_caught_up(lane, served)
 
     def _catch_up_large(self, lane: Lane, large: LargeRevision) -> Steps:
         self.pending_events = len(large)
         yield from lane.deliver_large(large, self.revision, self.compacted)
-        self._leave(lane, large.revision)
-        self._place_queued()
+        self._reassign_caught_up(lane, large.revision)
+        self._assign_queued()
 
-    def _leave(self, lane: Lane, served: int) -> None:
-        """Re-files the watchers that have reached the end of their lane."""
+    def _reassign_caught_up(self, lane: Lane, served: int) -> None:
+        """Reassigns the watchers that have reached the end of their lane."""
         if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
             for watcher in lane.take_at(served + 1):
-                self._place(watcher)
+                self._assign_phase(watcher)
 
-    def _hold(self, refused: Iterable[Watcher]) -> None:
-        for watcher in refused:
-            watcher.place = Phase.STALLED
+    def _mark_stalled(self, blocked: Iterable[Watcher]) -> None:
+        for watcher in blocked:
+            watcher.phase = Phase.STALLED
             watcher.front.stalled[watcher] = None
 
-    def _place(self, watcher: Watcher) -> None:
-        """Files a detached registration by its position."""
+    def _assign_phase(self, watcher: Watcher) -> None:
+        """Assigns a detached registration to a phase and container by its position."""
         position = watcher.position
-        ahead = position - self.revision
-        if ahead > 1:
-            watcher.place = Phase.FUTURE
+        distance = position - self.revision
+        if distance > 1:
+            watcher.phase = Phase.FUTURE
             self._future.setdefault(position, {})[watcher] = None
-        elif ahead == 1:
+        elif distance == 1:
             group = self._groups.join(watcher)
             watcher.front.outbox.push(encode_live(watcher.handle, group.number, position))
         elif position >= self._ring.first_for(watcher.wants_prev):
             self._ring_lane.add(watcher)
         elif self._history_request:
-            watcher.place = Phase.QUEUED
+            watcher.phase = Phase.QUEUED
             self._queued[watcher] = None
         else:
             self._history_lane.add(watcher)
 
     # once per loop iteration
 
-    def turn(self, now_s: float) -> bool:
+    def run_once(self, now_s: float) -> bool:
         """Finishes this iteration's work and sends the output. Returns whether more work is pending."""
         can_continue = True
-        if self._work is not None:
-            can_continue = self._step(self._work, now_s)
-        if self._work is None:
+        if self._large_delivery is not None:
+            can_continue = self._step_large_delivery(self._large_delivery, now_s)
+        if self._large_delivery is None:
             self._serve_lanes(now_s)
         self._request_marker(now_s)
         for front in self._fronts.values():
             front.outbox.flush()
-        return bool(self._ring_lane) if self._work is None else can_continue
+        return bool(self._ring_lane) if self._large_delivery is None else can_continue
 
-    def _step(self, work: Steps, now_s: float) -> bool:
+    def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
         """Runs a slice of a large revision; False while it waits for credit."""
         self._large_until_s = now_s + LINGER_S
         can_continue = next(work, None)
         if can_continue is None:
-            self._work = None
+            self._large_delivery = None
             self.pending_events = 0
-            self._take_items()
+            self._process_items()
         return can_continue is not False
 
     def _serve_lanes(self, now_s: float) -> None:
         if now_s >= self._large_until_s:
             self._large = None
         for front in self._fronts.values():
-            if front.stalled and front.outbox.has_room():
+            if front.stalled and front.outbox.has_capacity():
                 stalled, front.stalled = front.stalled, {}
                 for watcher in stalled:
-                    self._place(watcher)
+                    self._assign_phase(watcher)
         if self._ring_lane:
             self._ring_step()
-        if self._history_lane and not self._history_request and self._work is None:
+        if self._history_lane and not self._history_request and self._large_delivery is None:
             self._request_history()
 
     def _ring_step(self) -> None:
@@ -405,7 +405,7 @@ class Registry:
         ring = self._ring
         if lane.lowest_position() < ring.first:
             for watcher in lane.take_below(ring.first):
-                self._place(watcher)
+                self._assign_phase(watcher)
             if not lane:
                 return
         start = lane.next_position()
@@ -418,20 +418,20 @@ class Registry:
         if (
             large
             and lane.next_position() == large.revision > self.compacted
-            and (large.has_prev or not lane.wanting_prev)
+            and (large.has_prev or not lane.prev_kv_watchers)
         ):
-            self._work = self._catch_up_large(lane, large)
+            self._large_delivery = self._catch_up_large(lane, large)
             return
-        self._history_request = self._next_ask
-        self._next_ask += 1
-        self._ask(
-            encode_ask(
+        self._history_request = self._next_request_id
+        self._next_request_id += 1
+        self._send_request(
+            encode_request(
                 HistoryRequest(
-                    ask=self._history_request,
+                    request_id=self._history_request,
                     start=lane.next_position(),
                     max_bytes=SLICE_BYTES,
                     max_rows=MAX_REVISIONS,
-                    want_prev=lane.wanting_prev > 0,
+                    want_prev=lane.prev_kv_watchers > 0,
                     ranges=lane.ranges(MAX_RANGES),
                 )
             )
@@ -442,17 +442,17 @@ class Registry:
         needed."""
         if self.watchers:
             self._last_wanted_events_s = now_s
-        if self._wanting_prev:
+        if self._prev_kv_watchers:
             self._last_wanted_prev_s = now_s
         if self._marker_request:
             return
         want_events = self.watchers > 0 or (self._wants_events and now_s < self._last_wanted_events_s + LINGER_S)
-        want_prev = self._wanting_prev > 0 or (self._wants_prev and now_s < self._last_wanted_prev_s + LINGER_S)
+        want_prev = self._prev_kv_watchers > 0 or (self._wants_prev and now_s < self._last_wanted_prev_s + LINGER_S)
         want_prev = want_prev and want_events
-        if not self._unasked and (want_events, want_prev) == (self._wants_events, self._wants_prev):
+        if not self._awaiting_request and (want_events, want_prev) == (self._wants_events, self._wants_prev):
             return
         self._wants_events, self._wants_prev = want_events, want_prev
-        self._asked, self._unasked = self._unasked, []
-        self._marker_request = self._next_ask
-        self._next_ask += 1
-        self._ask(encode_ask(MarkerRequest(self._marker_request, want_events, want_prev)))
+        self._awaiting_marker, self._awaiting_request = self._awaiting_request, []
+        self._marker_request = self._next_request_id
+        self._next_request_id += 1
+        self._send_request(encode_request(MarkerRequest(self._marker_request, want_events, want_prev)))

@@ -8,7 +8,7 @@ from kvorum.node.links.events import RevisionChanges
 
 RING_BYTES: Final = 16 << 20
 
-_TRIM: Final = 1024
+_TRIM_BATCH: Final = 1024
 """Evicted entries are removed from the list in batches of this size."""
 
 ENTRY_OVERHEAD_BYTES: Final = 300
@@ -21,7 +21,7 @@ class Ring:
     `first` is the oldest revision (the next one, if empty). Previous values are available from `first_with_prev`.
     """
 
-    __slots__ = ("_entries", "_gone", "_sizes", "first", "first_with_prev", "limit_bytes", "size_bytes")
+    __slots__ = ("_entries", "_evicted", "_sizes", "first", "first_with_prev", "limit_bytes", "size_bytes")
 
     def __init__(self, limit_bytes: int = RING_BYTES) -> None:
         self.limit_bytes = limit_bytes
@@ -30,7 +30,7 @@ class Ring:
         self.size_bytes = 0
         self._entries: list[RevisionChanges] = []
         self._sizes: list[int] = []
-        self._gone = 0
+        self._evicted = 0
 
     def reset(self, revision: int) -> None:
         """Empties the ring: the next revision is the one after `revision`."""
@@ -38,13 +38,13 @@ class Ring:
         self.size_bytes = 0
         self._entries.clear()
         self._sizes.clear()
-        self._gone = 0
+        self._evicted = 0
 
     def append(self, entry: RevisionChanges, size_bytes: int, has_prev: bool) -> None:
         """Appends the next revision."""
         entries = self._entries
-        gone = self._gone
-        assert entry[0] == self.first + len(entries) - gone, "a revision is missing in the ring"
+        evicted = self._evicted
+        assert entry[0] == self.first + len(entries) - evicted, "a revision is missing in the ring"
         entries.append(entry)
         size_bytes += ENTRY_OVERHEAD_BYTES
         self._sizes.append(size_bytes)
@@ -56,19 +56,19 @@ class Ring:
 
     def evict(self) -> None:
         """Drops the oldest revisions above `limit_bytes`."""
-        entries, gone = self._entries, self._gone
+        entries, evicted = self._entries, self._evicted
         sizes = self._sizes
         size = self.size_bytes
         while size > self.limit_bytes:
-            size -= sizes[gone]
-            entries[gone] = (0, [])
-            gone += 1
+            size -= sizes[evicted]
+            entries[evicted] = (0, [])
+            evicted += 1
             self.first += 1
         self.size_bytes = size
-        if gone >= _TRIM:
-            del entries[:gone], sizes[:gone]
-            gone = 0
-        self._gone = gone
+        if evicted >= _TRIM_BATCH:
+            del entries[:evicted], sizes[:evicted]
+            evicted = 0
+        self._evicted = evicted
         self.first_with_prev = max(self.first_with_prev, self.first)
 
     def first_for(self, wants_prev: bool) -> int:
@@ -77,13 +77,13 @@ class Ring:
 
     def slice(self, start: int, max_revisions: int, max_bytes: int) -> list[RevisionChanges]:
         """Revisions from `start` (>= `first`) within the limits, but at least one if available."""
-        at = start - self.first + self._gone
-        assert at >= self._gone
-        end = min(len(self._entries), at + max_revisions)
+        first_index = start - self.first + self._evicted
+        assert first_index >= self._evicted
+        end = min(len(self._entries), first_index + max_revisions)
         size = 0
-        for index in range(at, end):
+        for index in range(first_index, end):
             size += self._sizes[index]
-            if size > max_bytes and index > at:
+            if size > max_bytes and index > first_index:
                 end = index
                 break
-        return self._entries[at:end]
+        return self._entries[first_index:end]

@@ -20,7 +20,7 @@ PREV_TAG: Final = b"\x1a"  # Event.prev_kv
 class Phase(Enum):
     """The state of a registration."""
 
-    ASKED = auto()
+    PENDING = auto()
     """Waiting for the marker that confirms it."""
     FUTURE = auto()
     """Its start is beyond the next revision."""
@@ -34,7 +34,7 @@ class Phase(Enum):
     """Behind; it arrived after the history request in flight was sent."""
     STALLED = auto()
     """Behind; its front is out of credit."""
-    GONE = auto()
+    CANCELLED = auto()
 
 
 class FrontWatches:
@@ -53,7 +53,7 @@ class FrontWatches:
 class Watcher:
     """One registration. `position` is its next undelivered revision; 0 until confirmed if it has no start revision."""
 
-    __slots__ = ("flags", "front", "handle", "home", "key_range", "place", "position")
+    __slots__ = ("container", "flags", "front", "handle", "key_range", "phase", "position")
 
     def __init__(self, front: FrontWatches, handle: int, key_range: Range, position: int, flags: int) -> None:
         self.front = front
@@ -61,8 +61,8 @@ class Watcher:
         self.key_range = key_range
         self.position = position
         self.flags = flags
-        self.place = Phase.ASKED
-        self.home: Any = None
+        self.phase = Phase.PENDING
+        self.container: Any = None
         """Its container: a group, or a lane's bucket."""
 
     @property
@@ -71,13 +71,14 @@ class Watcher:
 
     @property
     def is_active(self) -> bool:
-        return self.place is not Phase.GONE
+        return self.phase is not Phase.CANCELLED
 
 
 class Group:
-    """The live registrations of one front for one range and the same flags. `served` is its last event's revision."""
+    """The live registrations of one front for one range and the same flags. `last_served_revision` is its last event's
+    revision."""
 
-    __slots__ = ("flags", "front", "key_range", "members", "number", "served", "skips", "wants_prev")
+    __slots__ = ("flags", "front", "key_range", "last_served_revision", "members", "number", "skips", "wants_prev")
 
     def __init__(self, number: int, front: FrontWatches, key_range: Range, flags: int) -> None:
         self.number = number
@@ -87,7 +88,7 @@ class Group:
         self.skips = (flags & NOPUT != 0, flags & NODELETE != 0)
         """Whether it skips an event, by its `is_delete`."""
         self.wants_prev = flags & PREV != 0
-        self.served = 0
+        self.last_served_revision = 0
         self.members: dict[Watcher, None] = {}
 
     @property
@@ -95,7 +96,7 @@ class Group:
         return bool(self.members)
 
 
-def event_field(change: Change, with_prev: bool) -> bytes:
+def encode_event_field(change: Change, with_prev: bool) -> bytes:
     """One element of the field `events` of a WatchResponse, with its tag and length."""
     is_delete, _, kv, prev = change
     kv_size = varint(len(kv))

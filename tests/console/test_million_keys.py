@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from kvorum.node.apply.mvcc.message import key_value
-from kvorum.node.apply.mvcc.rows import mark
+from kvorum.node.apply.mvcc.message import encode_key_value
+from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.backup.writer import write_database
 from loadtest.harness.launcher import Kind, Server
 from tests.console.chromium import PATIENCE_MS, needs_chromium
@@ -24,7 +24,10 @@ def rows():
         revision = folder + 2
         for number in range(KEYS):
             key = b"registry/pods/%03d/%03d" % (folder, number)
-            yield mark(revision, number), key_value(key, revision, revision, 1, b"value %d" % number, 0)
+            yield (
+                encode_revision_mark(revision, number),
+                encode_key_value(key, revision, revision, 1, b"value %d" % number, 0),
+            )
 
 
 @pytest.fixture(scope="module")

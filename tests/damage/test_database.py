@@ -9,7 +9,7 @@ import pytest
 from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import BLOCK_CACHE_BYTES
-from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
 from tests.damage.faults import fingerprint, flip, largest_sst
 
 ROWS = [(b"c%04d" % number, b"<%d>" % number * 50) for number in range(1000)]
@@ -54,7 +54,7 @@ def test_a_flipped_bit(sst, name):
     flip(sst, sst.read_bytes().index(b"<500>"))
     with closing(Database(str(sst.parent))) as database, pytest.raises(ReadFailed, match=sst.name) as raised:
         READS[name](database)
-    assert is_damage(raised.value)
+    assert is_corruption(raised.value)
 
 
 @pytest.mark.parametrize("name", READS)
@@ -62,7 +62,7 @@ def test_a_transient_io_error(sst, name):
     with closing(Database(str(sst.parent))) as database:
         with unreadable(sst), pytest.raises(ReadFailed, match="Input/output error") as raised:
             READS[name](database)
-        assert not is_damage(raised.value)
+        assert not is_corruption(raised.value)
         assert list(database.scan(b"c", b"d")) == ROWS
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from kvorum.cli.commands import CommandFailed
 from kvorum.errors import ApiError, Code
-from kvorum.node.apply.snapshots.etcd_export import buckets
+from kvorum.node.apply.snapshots.etcd_export import cluster_buckets
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.urls import parse_urls
 from kvorum.utl.files import file_errors
@@ -152,7 +152,7 @@ def restored_rows(data_dir):
         member = NewMember("m", str(target), "", {"m": urls}, "token", urls)
         restore_store(Source(data_dir, "", 5), member, 0, None, Lines().logger)
     with read_store(target / "member" / "db") as store:
-        rows = {name: list(rows) for name, rows in buckets(store)}
+        rows = {name: list(rows) for name, rows in cluster_buckets(store)}
     shutil.rmtree(target)
     return rows
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.permissions import Permission, Permissions
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import guarded_put

@@ -119,7 +119,7 @@ class BackupClient(Client):
         tree = Tree(database)
         listing = Listing(database, b"", Request(Action.GET, flags=RECURSIVE), ROOT, is_sliced=False).step(1 << 20)
         read = v2.Operation(v2.EVERYTHING, began_s, self.scheduler.now_s, tree.state.index, json.loads(listing))
-        watch = v2.Watch("", True, tree.window.oldest)
+        watch = v2.Watch("", True, tree.window.oldest_index)
         for packed in tree.window.events_from(watch.start):
             event = json.loads(packed[EVENT.size + EVENT.unpack_from(packed)[2] :])
             if watch.covers(event["node"]["key"]):

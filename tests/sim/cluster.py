@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 
 from kvorum.node.apply.machine.lessor import LEASE_TABLE
-from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.rows import HISTORY, META, VERSIONS
+from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.config import Config
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES

@@ -142,12 +142,12 @@ class SimulatedDatabase(Database):
     def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
         return map(itemgetter(1), self.scan(start, end))
 
-    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = reversed(list(self.committed(start, end)))
+    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        rows = reversed(list(self.scan_committed(start, end)))
         changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, back=True)
+        return overlay(rows, changed, reverse=True)
 
-    def committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         view = self._look()
         rows = view.rows
         return ((key, rows[key]) for key in view.between(start, end))

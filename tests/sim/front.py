@@ -21,8 +21,8 @@ from kvorum.node.front.services.auth import Authenticator
 from kvorum.node.front.v2.routes import V2Routes
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
-from kvorum.node.links.frames import BACKUP, BACKUP_ASK, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
-from kvorum.node.links.state import StateQueries, States, answer
+from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST, HEADER_BYTES, LEADERSHIP, SERVING, Kind, Process
+from kvorum.node.links.state import StateQueries, States, state_response
 from kvorum.pb.internal_pb2 import MembershipState, Publish
 from tests.fakes import Head
 from tests.sim.bcrypt import SimulatedBcrypt
@@ -232,7 +232,7 @@ class SimulatedFront:
             self.member, self.calls, publish if number == 0 else None, on_published=lambda: None, on_ready=self._serve
         )
         for sender, kind in senders:
-            links.open(sender, kind)
+            links.open_inlet(sender, kind)
         worker.turn = self._turn
         self._tick()
         worker.later(config.election_timeout_s, self._check_leader)
@@ -255,7 +255,7 @@ class SimulatedFront:
         """Gives `done` the file's path on the member's disk, or None."""
         self._asked_snapshots += 1
         self._snapshots[self._asked_snapshots] = done
-        self._links.send_control(Process.APPLY, Kind.BACKUP_ASK, BACKUP_ASK.pack(self._asked_snapshots, 0))
+        self._links.send_control(Process.APPLY, Kind.BACKUP_REQUEST, BACKUP_REQUEST.pack(self._asked_snapshots, 0))
 
     def open_stream(self, name: str, end: StreamEnd) -> SimulatedStream:
         """A streaming call."""
@@ -271,8 +271,8 @@ class SimulatedFront:
             kind = frame.kind
             if kind == Kind.STATE:
                 self._states.on_state(frame)
-            elif kind == Kind.STATE_ASK:
-                links.send_control(frame.sender, Kind.STATE, answer(frame, {}))
+            elif kind == Kind.STATE_REQUEST:
+                links.send_control(frame.sender, Kind.STATE, state_response(frame, {}))
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(*LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)[:2])
             elif kind == Kind.BACKUP:
@@ -296,7 +296,7 @@ class SimulatedFront:
             links.consume(frame.sender, frame.kind, frame.end - frame.start)
         while self._soon:
             self._soon.popleft()()
-        return 0.0 if links.data_left or links.waiting else float("inf")
+        return 0.0 if links.has_more_data or links.waiting else float("inf")
 
     def _on_leadership(self, term: int, leader: int) -> None:
         self._on_leader(term, leader)
@@ -310,7 +310,7 @@ class SimulatedFront:
         self.worker.later(TICK_S, self._tick)
         oldest_s = self.calls.oldest_proposal_s
         if oldest_s is not None and self.worker.now() - oldest_s > self.member.limits.request_timeout_s / 2:
-            self._states.ask({Process.RAFT}, self._on_raft_state)
+            self._states.query({Process.RAFT}, self._on_raft_state)
         self.calls.expire()
         self._announcement.go_on()
 

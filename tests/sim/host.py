@@ -10,11 +10,11 @@ from typing import Any, Protocol
 
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.host import Job
-from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
+from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor
-from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
 from kvorum.node.apply.mvcc.message import HeaderFields
+from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.membership import TABLE, Membership
@@ -97,9 +97,9 @@ class SimulatedHost:
         self._worker = worker
         self.now: Callable[[], float] = worker.now
         self.wall_ns: Callable[[], int] = lambda: int(generation.scheduler.now_s * 1e9)
-        self.working: AbstractContextManager[None] = nullcontext()
+        self.background_heartbeats: AbstractContextManager[None] = nullcontext()
 
-    def beat(self, now: float) -> None:
+    def heartbeat(self, now: float) -> None:
         pass
 
     def long_operation(self, name: str) -> AbstractContextManager[None]:
@@ -109,7 +109,7 @@ class SimulatedHost:
         member = self._generation.member
         config, databases = member.config, member.disk.databases
         remove_outgoing(config.snap_path, databases)
-        installed = install(config.db_path, config.snap_path, databases)
+        installed = install_snapshot(config.db_path, config.snap_path, databases)
         database = SimulatedDatabase(databases.open(config.db_path), databases.put, member.disk)
         databases.sync(str(Path(config.db_path).parent))
         store = _ObservedStore(database, lessor, identity, cache_bytes=1 << 14)

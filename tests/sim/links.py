@@ -118,7 +118,7 @@ class SimulatedLinks(Links):
         self._out = {peer: self._to(generation, peer, control=False) for peer in peers}
         self._out_control = {peer: self._to(generation, peer, control=True) for peer in peers}
         self._window_bytes = generation.window_bytes
-        self._begin()
+        self._init_streams()
 
     def inlet(self, sender: int, kind: int) -> Inlet:
         """See Links."""

@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any, NoReturn, Protocol, cast
 
 from kvorum.node import snapshot_files as places
-from kvorum.node.apply.mvcc.keyspace import Event as StoreEvent
+from kvorum.node.apply.loop import Apply
+from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.apply.process import Apply
-from kvorum.node.apply.writes.speculative import entry_of
+from kvorum.node.apply.writes.speculative import entry_index_of
 from kvorum.node.config import AutoCompaction, CompactionMode, Config
 from kvorum.node.flags import Start, parse
-from kvorum.node.links.frames import Kind, Process, unpack
+from kvorum.node.links.frames import Kind, Process, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
@@ -183,11 +183,11 @@ class SimulatedIndexes(SharedIndexes):
         self._scheduler = scheduler
 
     @property
-    def kept(self) -> int:
-        return super().kept
+    def synced(self) -> int:
+        return super().synced
 
-    @kept.setter
-    def kept(self, index: int) -> None:
+    @synced.setter
+    def synced(self, index: int) -> None:
         self._scheduler.after(0.0, lambda: self._numbers.__setitem__(0, index))
 
 
@@ -317,7 +317,7 @@ class Generation:
         self.store = process._store
         self._close_apply = process.close
         process._backups._files = self.member.disk.databases
-        process._backups._write = partial(SimulatedBackup, self.member.disk.databases)
+        process._backups._start_export = partial(SimulatedBackup, self.member.disk.databases)
         if self.world.settings.v2:
             self._observe_v2(process._machine.load_v2().tree)
         process.start()
@@ -330,30 +330,34 @@ class Generation:
                 member.world.on_entries(member.id, ahead.pop())
 
         def tell_answered() -> None:
-            if ahead and self.indexes.answered >= entry_of(unpack(ahead[0])):
+            if ahead and self.indexes.replied >= entry_index_of(unpack_frame(ahead[0])):
                 tell_ahead()
 
         def turn() -> float:
             control = links.receive_control()
             data = links.receive()
             for frame in data:
-                if frame.kind in (Kind.ENTRIES, Kind.KEPT, Kind.AHEAD):  # the log has what came ahead of these
+                if frame.kind in (
+                    Kind.ENTRIES,
+                    Kind.SYNCED,
+                    Kind.SPECULATIVE_ENTRIES,
+                ):  # the log has what came ahead of these
                     tell_ahead()
                 if frame.kind == Kind.ENTRIES:
                     member.world.on_entries(member.id, frame.data)
-                elif frame.kind == Kind.AHEAD:
+                elif frame.kind == Kind.SPECULATIVE_ENTRIES:
                     ahead.append(frame.data)
             tell_answered()  # by raft
-            process.turn(Arrivals(control, data))
+            process.run_once(Arrivals(control, data))
             tell_answered()  # by apply
-            return 0.0 if links.data_left or links.waiting else process.patience_s()
+            return 0.0 if links.has_more_data or links.waiting else process.poll_timeout_s()
 
         worker.turn = turn
         worker.wake()
 
     def _observe_v2(self, tree: Any) -> None:
         """Reports the event of each index, also of refreshes, when the store commits it."""
-        advance = tree._advance
+        advance = tree._advance_index
         executed: list[tuple[int, bytes, float]] = []
 
         def observed(flags: int | None, path: bytes, event: bytes) -> None:
@@ -364,7 +368,7 @@ class Generation:
             while executed:
                 self.world.on_v2_event(self.member.id, *executed.pop(0))
 
-        tree._advance = observed
+        tree._advance_index = observed
         cast(Any, self.store).report_v2 = report
 
     def _begin_watch(self) -> None:
@@ -374,8 +378,8 @@ class Generation:
         process.start()
 
         def turn() -> float:
-            process.turn(Arrivals(links.receive_control(), links.receive()))
-            return 0.0 if links.data_left or links.waiting else process.patience_s()
+            process.run_once(Arrivals(links.receive_control(), links.receive()))
+            return 0.0 if links.has_more_data or links.waiting else process.poll_timeout_s()
 
         worker.turn = turn
         worker.wake()
@@ -464,7 +468,7 @@ class Generation:
         frames = links.receive()
         if frames:
             driver.on_data(frames)
-        return 0.0 if links.data_left or links.waiting else float("inf")
+        return 0.0 if links.has_more_data or links.waiting else float("inf")
 
     def _open_log(self) -> WriteAheadLog:
         member = self.member

@@ -42,8 +42,8 @@ def everything(database: Database, start: bytes, end: bytes) -> list[object]:
     return [
         list(database.scan(start, end)),
         list(database.scan_values(start, end)),
-        list(database.scan_back(start, end)),
-        list(database.committed(start, end)),
+        list(database.scan_reverse(start, end)),
+        list(database.scan_committed(start, end)),
         list(database.keys(start, end)),
         sought,
         [database.get(row) for row in rows],
@@ -72,7 +72,7 @@ def test_it_reads_as_the_real_one(steps: list[tuple[str, dict[bytes, bytes | Non
                 elif step == "flush":
                     assert database.flush() == database.position.cursor
             if step == "open readers":
-                readers.append([(one.committed(b"a", b"z"), one.scan(b"a", b"z")) for one in (real, simulated)])
+                readers.append([(one.scan_committed(b"a", b"z"), one.scan(b"a", b"z")) for one in (real, simulated)])
             elif step == "reopen" and not readers:
                 real.close()
                 simulated.close()

@@ -17,7 +17,7 @@ from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.reads import dispatch
 from kvorum.node.apply.snapshots import backups
 from kvorum.node.apply.v2.tree import Tree
-from kvorum.node.apply.v2.window import Window
+from kvorum.node.apply.v2.window import EventWindow
 from kvorum.node.apply.writes import flusher
 from kvorum.node.apply.writes.speculative import Speculation
 from kvorum.node.front.v2 import calls as v2_calls
@@ -55,7 +55,7 @@ def acknowledges_before_the_sync(patch: Patch) -> None:
 
 
 def responds_before_the_wal_sync(patch: Patch) -> None:
-    patch.setattr(Speculation, "take_answers", lambda self, index: setattr(self._indexes, "answered", index) or True)
+    patch.setattr(Speculation, "claim_replies", lambda self, index: setattr(self._indexes, "replied", index) or True)
 
 
 def keeps_leading_with_a_hung_disk(patch: Patch) -> None:
@@ -66,8 +66,8 @@ def reads_without_a_read_index(patch: Patch) -> None:
     def split(data: bytes, at: int) -> tuple[bytes | None, bytes | None]:
         return None, data
 
-    patch.setattr(read_index, "split", split)
-    patch.setattr(dispatch, "split", split)
+    patch.setattr(read_index, "split_linearizable", split)
+    patch.setattr(dispatch, "split_linearizable", split)
 
 
 def forgets_its_vote(patch: Patch) -> None:
@@ -108,30 +108,30 @@ def writes_the_cursor_late(patch: Patch) -> None:
 
 def lets_leases_end_early_after_an_election(patch: Patch) -> None:
     """A new leader takes the leases' time for all but over."""
-    restart = Lessor._restart
+    restart = Lessor._reschedule_all
 
     def short(self: Lessor, kept: float) -> None:
         restart(self, kept)
         for lease in self._leases.values():
             self._schedule(lease, kept + 0.1)
 
-    patch.setattr(Lessor, "_restart", short)
+    patch.setattr(Lessor, "_reschedule_all", short)
 
 
 def begins_watches_one_late(patch: Patch) -> None:
-    slice_ = EventFeed._slice
+    slice_ = EventFeed._read_history_slice
 
     def late(self: EventFeed, ask: Any, compacted: int) -> bytes:
         return slice_(self, ask._replace(start=ask.start + 1), compacted)
 
-    patch.setattr(EventFeed, "_slice", late)
+    patch.setattr(EventFeed, "_read_history_slice", late)
 
 
 def deletes_keys_of_a_lease_in_an_order_of_its_own(patch: Patch) -> None:
     delete = Store.delete_keys
 
     def own(self: Store, keys: Any) -> bool:
-        return delete(self, sorted(keys, reverse=self._headers.identity.member_id % 2 == 1))
+        return delete(self, sorted(keys, reverse=self._headers.header_fields.member_id % 2 == 1))
 
     patch.setattr(Store, "delete_keys", own)
 
@@ -170,7 +170,7 @@ def writes_again_what_linux_has_given_up(patch: Patch) -> None:
 
 
 def remembers_rights_that_were_taken(patch: Patch) -> None:
-    patch.setattr(AuthStore, "execute", lambda self, request: self._changes[type(request)](request))
+    patch.setattr(AuthStore, "execute", lambda self, request: self._change_handlers[type(request)](request))
 
 
 def copies_for_clients_what_was_flushed_alone(patch: Patch) -> None:
@@ -181,7 +181,7 @@ def copies_for_clients_what_was_flushed_alone(patch: Patch) -> None:
 
 
 def takes_tokens_from_before_a_new_password(patch: Patch) -> None:
-    patch.setattr(AuthStore, "_is_good", lambda self, name, revision: name in self._users)
+    patch.setattr(AuthStore, "_is_token_valid", lambda self, name, revision: name in self._users)
 
 
 def v2_reads_ignore_quorum(patch: Patch) -> None:
@@ -195,8 +195,8 @@ def v2_keys_expire_early(patch: Patch) -> None:
 
 
 def v2_window_is_empty_after_a_restart(patch: Patch) -> None:
-    load = Window.__init__
-    patch.setattr(Window, "__init__", lambda self, *state: load(self, *state) or self._entries.clear())
+    load = EventWindow.__init__
+    patch.setattr(EventWindow, "__init__", lambda self, *state: load(self, *state) or self._entries.clear())
 
 
 def v2_watches_miss_the_removal_of_a_parent(patch: Patch) -> None:

@@ -197,4 +197,4 @@ def compare_v2_snapshot(cluster):
 
 
 def _rows(generation, table):
-    return list(generation.store.database.committed(table, rows.end_of(table)))
+    return list(generation.store.database.scan_committed(table, rows.table_end(table)))

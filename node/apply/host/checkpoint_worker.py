@@ -7,7 +7,7 @@ from collections.abc import Callable
 from threading import Lock
 from typing import Final
 
-from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
 from kvorum.node.processes.child import HeldFile
 from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.runtime.spawn import ChildProcess
@@ -28,22 +28,22 @@ class CheckpointWorker:
     def __init__(self, name: str, work: Callable[..., bytes], *paths: str) -> None:
         self._lock = Lock()
         read_fd, write_fd = os.pipe()
-        self._answer = os.fdopen(read_fd, "rb")
+        self._result_pipe = os.fdopen(read_fd, "rb")
         self._child: ChildProcess | None = None
         try:
             child = ChildProcess(_run, (os.getpid(), name, work, paths, HeldFile(write_fd)), name)
             child.start()
             self._child = child
         except BaseException:
-            self._answer.close()
+            self._result_pipe.close()
             raise
         finally:
             os.close(write_fd)
 
     def result(self) -> bytes:
         """Waits for the result; call it once. Raises ReadFailed for corruption, otherwise CheckpointError."""
-        with self._answer:
-            answer = self._answer.read()
+        with self._result_pipe:
+            output = self._result_pipe.read()
         with self._lock:
             assert self._child is not None, "a result is asked for once"
             self._child.join()
@@ -51,12 +51,12 @@ class CheckpointWorker:
             self._child.close()
             self._child = None
         if status == _EXIT_DAMAGED:
-            raise ReadFailed(answer.decode("utf-8", "replace"))
+            raise ReadFailed(output.decode("utf-8", "replace"))
         if status != 0:
             raise CheckpointError(
-                answer.decode("utf-8", "replace") or f"the checkpoint worker exited with status {status}"
+                output.decode("utf-8", "replace") or f"the checkpoint worker exited with status {status}"
             )
-        return answer
+        return output
 
     def kill(self) -> None:
         """Kills the subprocess if it is running, which makes `result` raise. Thread-safe."""
@@ -65,14 +65,14 @@ class CheckpointWorker:
                 self._child.kill()
 
 
-def _run(parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[str, ...], answer: HeldFile) -> None:
+def _run(parent_pid: int, name: str, work: Callable[..., bytes], paths: tuple[str, ...], result_file: HeldFile) -> None:
     tie_to_parent(parent_pid, name)
     os.nice(NICENESS)
-    with os.fdopen(answer.fd, "wb") as pipe:
+    with os.fdopen(result_file.fd, "wb") as pipe:
         try:
             result = work(*paths)
         except Exception as error:
             pipe.write(str(error).encode("utf-8", "backslashreplace")[:_TEXT_MAX_BYTES])
             pipe.flush()
-            os._exit(_EXIT_DAMAGED if is_damage(error) and "Corruption" in str(error) else 1)
+            os._exit(_EXIT_DAMAGED if is_corruption(error) and "Corruption" in str(error) else 1)
         pipe.write(result)

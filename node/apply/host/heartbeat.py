@@ -37,7 +37,6 @@ class HeartbeatThread:
             self._working = False
 
     def close(self) -> None:
-        """Stops the thread."""
         self._closed.set()
         self._thread.join()
 

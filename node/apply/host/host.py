@@ -16,11 +16,11 @@ from typing import Final, Protocol
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo, read_in_subprocess
 from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.quota import is_no_space
-from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
+from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc import rows
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.engine import MIB, exists, link_files
+from kvorum.node.apply.mvcc.engine import MIB, database_exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.snapshot_files import Files
@@ -56,19 +56,20 @@ class Job(Protocol):
 
 
 class Host(Protocol):
-    """The operating system as apply sees it. `now` is monotonic seconds; enter `working` around long work."""
+    """The operating system as apply sees it. `now` is monotonic seconds; enter `background_heartbeats` around long
+    work."""
 
     now: Callable[[], float]
     wall_ns: Callable[[], int]
-    working: AbstractContextManager[None]
+    background_heartbeats: AbstractContextManager[None]
 
-    def beat(self, now: float) -> None:
+    def heartbeat(self, now: float) -> None:
         """Heartbeat at the start of an event loop iteration."""
 
     def long_operation(self, name: str) -> AbstractContextManager[None]:
         """Wraps work that may legitimately block the event loop for many seconds."""
 
-    def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
+    def open_store(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
         """Opens the database, first installing any pending snapshot. Raises Stopped and CannotOpen."""
 
     def free_bytes(self) -> int:
@@ -77,7 +78,7 @@ class Host(Protocol):
     def probe_disk(self, size_bytes: int) -> None:
         """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
 
-    def restart(self, reason: str) -> None:
+    def request_restart(self, reason: str) -> None:
         """Requests a new generation."""
 
     def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
@@ -99,28 +100,28 @@ class ProcessHost:
         snap_path: str,
         lifeline: Lifeline,
         logger: Logger,
-        confirm: ConfirmStore = lambda _index, _term: True,
+        confirm_store: ConfirmStore = lambda _index, _term: True,
         run_dir: str | None = None,
     ) -> None:
-        self._confirm = confirm
+        self._confirm_store = confirm_store
         self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
         self.wall_ns: Callable[[], int] = time.time_ns
-        self.working: AbstractContextManager[None] = HeartbeatThread(lifeline)
-        self.beat: Callable[[float], None] = lifeline.beat
+        self.background_heartbeats: AbstractContextManager[None] = HeartbeatThread(lifeline)
+        self.heartbeat: Callable[[float], None] = lifeline.beat
         self.long_operation: Callable[[str], AbstractContextManager[None]] = lifeline.long_operation
-        self._progress = self.working
+        self._heartbeat_thread = self.background_heartbeats
         self.read_checkpoint: Callable[[str], CheckpointInfo] = read_in_subprocess
         self._db_path = db_path
         self._snap_path = snap_path
         self._lifeline = lifeline
         self._logger = logger
 
-    def open_store(self, lessor: Lessor, identity: HeaderFields) -> Store:
+    def open_store(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
         """See Host. Waits while the disk is full."""
         with self._lifeline.long_operation("opening the database"):
-            installed = self._install()
-            store = self._open(lessor, identity)
+            installed = self._install_snapshot()
+            store = self._open_with_retries(lessor, header_fields)
             Files().sync(str(Path(self._db_path).parent))  # RocksDB does not fsync the parent directory
         index = store.cursor.index
         if installed is not None and index != installed:
@@ -128,10 +129,10 @@ class ProcessHost:
             raise CannotOpen(f"{self._db_path}: the snapshot for index {installed} is at index {index}")
         return store
 
-    def _open(self, lessor: Lessor, identity: HeaderFields) -> Store:
+    def _open_with_retries(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
         while True:
             try:
-                return self._check_and_open(lessor, identity)
+                return self._check_and_open(lessor, header_fields)
             except Stopped:
                 raise
             except Exception as error:
@@ -142,25 +143,25 @@ class ProcessHost:
             if self._lifeline.stop_requested():
                 raise Stopped
 
-    def _check_and_open(self, lessor: Lessor, identity: HeaderFields) -> Store:
+    def _check_and_open(self, lessor: Lessor, header_fields: HeaderFields) -> Store:
         """Reads all that a start needs before opening for writing, which deletes files that the MANIFEST lacks."""
-        if not exists(self._db_path):
-            if not self._confirm(0, 0):
+        if not database_exists(self._db_path):
+            if not self._confirm_store(0, 0):
                 raise Stopped
-            return Store.open(self._db_path, lessor, identity)
+            return Store.open(self._db_path, lessor, header_fields)
         with self._linked_files() as links:
             database = Database(self._db_path, read_only=True, links=links)
-            return self._check(database, lessor, identity)
+            return self._verify_and_make_writable(database, lessor, header_fields)
 
-    def _check(self, database: Database, lessor: Lessor, identity: HeaderFields) -> Store:
+    def _verify_and_make_writable(self, database: Database, lessor: Lessor, header_fields: HeaderFields) -> Store:
         try:
             database.check_blob_files()
-            store = Store(database, lessor, identity)
+            store = Store(database, lessor, header_fields)
             database.verify(end=rows.CURRENT)
             database.verify(rows.CURRENT_END, rows.HISTORY)
             database.verify(rows.HISTORY_END, rows.VERSIONS)
             database.verify(rows.VERSIONS_END)
-            if not self._confirm(store.cursor.index, store.cursor.term):
+            if not self._confirm_store(store.cursor.index, store.cursor.term):
                 raise Stopped
             Path(self._db_path, PROBE_NAME).unlink(missing_ok=True)
             database.make_writable()
@@ -182,11 +183,11 @@ class ProcessHost:
                 links = ""
             yield links
 
-    def _install(self) -> int | None:
+    def _install_snapshot(self) -> int | None:
         files = Files()
         try:
             remove_outgoing(self._snap_path, files)
-            installed = install(self._db_path, self._snap_path, files)
+            installed = install_snapshot(self._db_path, self._snap_path, files)
         except OSError as error:
             raise CannotOpen(f"cannot install a snapshot: {error}") from error
         if installed is not None:
@@ -194,12 +195,10 @@ class ProcessHost:
         return installed
 
     def free_bytes(self) -> int:
-        """See Host."""
         disk = os.statvfs(self._db_path)
         return disk.f_bavail * disk.f_frsize
 
     def probe_disk(self, size_bytes: int) -> None:
-        """See Host."""
         path = Path(self._db_path, PROBE_NAME)
         block = os.urandom(MIB)  # a compressing file system would not count zeros
         try:
@@ -211,16 +210,13 @@ class ProcessHost:
         finally:
             path.unlink(missing_ok=True)
 
-    def restart(self, reason: str) -> None:
-        """See Host."""
+    def request_restart(self, reason: str) -> None:
         self._lifeline.restart(reason)
 
     def run_in_thread(self, name: str, work: Callable[[], None]) -> Job:
-        """See Host."""
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()
         return thread
 
     def close(self) -> None:
-        """See Host."""
-        self._progress.close()
+        self._heartbeat_thread.close()

@@ -30,7 +30,7 @@ def is_disk_full(error: Exception) -> bool:
     return type(error) is Exception and _DISK_FULL in str(error)
 
 
-def shortage(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushed_bytes: int) -> str | None:
+def no_space_reason(size_bytes: int, quota_bytes: int | None, free_bytes: int, unflushed_bytes: int) -> str | None:
     """Returns the reason to raise NOSPACE (MA14, MA15), or None.
 
     `unflushed_bytes` are in memory and still need disk space. A quota of None means no limit.

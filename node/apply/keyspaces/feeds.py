@@ -7,12 +7,12 @@ from typing import Final
 
 from kvorum.node.apply.event_feed import EventFeed
 from kvorum.node.apply.machine.named import NamedKeyspace
-from kvorum.node.apply.mvcc.keyspace import Event
-from kvorum.node.links.frames import SECTION, Kind, Process, sections
+from kvorum.node.apply.mvcc.state import Event
+from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
 from kvorum.node.links.link import Streams
 
 FRAME_BYTES: Final = 4 << 20
-TURN_S: Final = 0.004
+SEND_BUDGET_S: Final = 0.004
 """Further keyspaces wait for the next loop iteration."""
 
 
@@ -24,20 +24,20 @@ class KeyspaceFeeds:
         self._links = links
         self._now = now
         self._feeds: dict[int, EventFeed] = {}
-        self.due: dict[int, None] = {}
-        """The keyspaces that have something to send, in turn."""
+        self.pending: dict[int, None] = {}
+        """The keyspaces that have something to send, in round-robin order."""
 
     @property
     def can_send(self) -> bool:
         """Whether the stream has credit."""
-        return self._links.outlet(Process.WATCH, Kind.KEYSPACE_EVENTS).open()
+        return self._links.outlet(Process.WATCH, Kind.KEYSPACE_EVENTS).has_credit()
 
-    def on_asks(self, data: bytes) -> None:
-        """Takes a KEYSPACE_WATCH_ASK frame."""
-        for keyspace_id, payload in sections(data):
-            self.due[keyspace_id] = None
+    def on_requests(self, data: bytes) -> None:
+        """Handles the watch process's requests for named keyspaces."""
+        for keyspace_id, payload in iter_sections(data):
+            self.pending[keyspace_id] = None
             if keyspace_id in self._keyspaces:
-                self._feed_of(self._keyspaces[keyspace_id]).on_ask(payload, 0)
+                self._feed_of(self._keyspaces[keyspace_id]).on_request(payload, 0)
 
     def _feed_of(self, keyspace: NamedKeyspace) -> EventFeed:
         if keyspace.id not in self._feeds:
@@ -49,42 +49,42 @@ class KeyspaceFeeds:
         feed = self._feeds.get(keyspace.id)
         if feed is not None:
             feed.on_executed(events, keyspace.store.load_previous)
-            self.due[keyspace.id] = None
+            self.pending[keyspace.id] = None
 
     def on_deleted(self, keyspace_id: int) -> None:
         """Releases the feed, and notifies the watch process."""
         if (feed := self._feeds.pop(keyspace_id, None)) is not None:
             feed.close()
-            self.due[keyspace_id] = None
+            self.pending[keyspace_id] = None
 
     def send(self) -> None:
         """Sends one frame. Without credit, the events so far become gaps."""
         if not self.can_send:
-            for keyspace_id in self.due.keys() & self._feeds.keys():
-                self._feeds[keyspace_id].take(False, 0, 0)
+            for keyspace_id in self.pending.keys() & self._feeds.keys():
+                self._feeds[keyspace_id].take_payload(False, 0, 0)
             return
         parts: list[bytes] = []
         size_bytes = 0
-        until = self._now() + TURN_S
-        for keyspace_id in list(self.due):
-            del self.due[keyspace_id]
-            if (payload := self._take(keyspace_id)) is not None:
+        deadline = self._now() + SEND_BUDGET_S
+        for keyspace_id in list(self.pending):
+            del self.pending[keyspace_id]
+            if (payload := self._take_payload(keyspace_id)) is not None:
                 parts += (SECTION.pack(keyspace_id, len(payload)), payload)
                 size_bytes += len(payload)
-            if size_bytes >= FRAME_BYTES or self._now() >= until:
+            if size_bytes >= FRAME_BYTES or self._now() >= deadline:
                 break
         if parts:
             self._links.send(Process.WATCH, Kind.KEYSPACE_EVENTS, b"".join(parts))
 
-    def _take(self, keyspace_id: int) -> bytes | None:
+    def _take_payload(self, keyspace_id: int) -> bytes | None:
         feed = self._feeds.get(keyspace_id)
         if feed is None:
             return b""
         store = self._keyspaces[keyspace_id].store
-        payload = feed.take(True, store.revision, store.compacted_revision)
-        if feed.asked:
-            self.due[keyspace_id] = None
-        elif feed.sleeps:
+        payload = feed.take_payload(True, store.revision, store.compacted_revision)
+        if feed.has_request:
+            self.pending[keyspace_id] = None
+        elif feed.is_idle:
             del self._feeds[keyspace_id]
         return payload
 

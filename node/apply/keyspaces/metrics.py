@@ -13,21 +13,23 @@ from kvorum.node.links.stats import MetricValues
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.pb.rpc_pb2 import AlarmType
 
-SELECTED: Final = 100
-"""Of each kind."""
+MAX_SELECTED: Final = 100
+"""The number of fullest keyspaces, and the number of busiest ones."""
 
-SELECT_S: Final = 30.0
+SELECT_INTERVAL_S: Final = 30.0
 """With more keyspaces, the interval between selections, which take 2 us per keyspace."""
 
 _STATES: Final = {number: name.lower() for name, number in CatalogEntry.State.items()}
 
 _SERIES: Final[dict[str, Callable[[NamedKeyspace], float]]] = {
-    "kvorum_keyspace_used_bytes": lambda one: one.used_bytes,
-    "kvorum_keyspace_quota_bytes": lambda one: one.quota_bytes,
-    "kvorum_keyspace_keys": lambda one: len(one.store.keyspace.current.index),
-    "kvorum_keyspace_no_space": lambda one: int(one.alarms.any_active and bool(one.alarms.active(AlarmType.NOSPACE))),
-    "kvorum_keyspace_writes_total": lambda one: one.writes,
-    "kvorum_keyspace_reads_total": lambda one: one.reads,
+    "kvorum_keyspace_used_bytes": lambda keyspace: keyspace.used_bytes,
+    "kvorum_keyspace_quota_bytes": lambda keyspace: keyspace.quota_bytes,
+    "kvorum_keyspace_keys": lambda keyspace: len(keyspace.store.mvcc.current.index),
+    "kvorum_keyspace_no_space": lambda keyspace: int(
+        keyspace.alarms.any_active and bool(keyspace.alarms.active(AlarmType.NOSPACE))
+    ),
+    "kvorum_keyspace_writes_total": lambda keyspace: keyspace.writes,
+    "kvorum_keyspace_reads_total": lambda keyspace: keyspace.reads,
 }
 
 
@@ -44,29 +46,38 @@ class KeyspaceMetrics:
 
     def snapshot(self, now: float) -> MetricValues:
         """All series."""
-        if len(self._keyspaces) <= SELECTED or now >= self._selected_at + SELECT_S:
+        if len(self._keyspaces) <= MAX_SELECTED or now >= self._selected_at + SELECT_INTERVAL_S:
             self._selected_at = now
             self._select()
         keyspaces = filter(None, map(self._keyspaces.get, self._selected))
-        labelled = {(one.name, _STATES[one.replica.entry.state]): one for one in keyspaces}
+        labelled = {(keyspace.name, _STATES[keyspace.replica.entry.state]): keyspace for keyspace in keyspaces}
         return {
             "kvorum_keyspaces": [[[name], self._states[state]] for state, name in _STATES.items()],
             "kvorum_keyspaces_caught_up_timestamp_seconds": self._oldest_replica_ms / 1000,
             **{
-                name: [[list(labels), value(one)] for labels, one in labelled.items()]
+                name: [[list(labels), value(keyspace)] for labels, keyspace in labelled.items()]
                 for name, value in _SERIES.items()
             },
         }
 
     def _select(self) -> None:
         keyspaces = self._keyspaces.values()
-        entries = [one.replica.entry for one in keyspaces]
+        entries = [keyspace.replica.entry for keyspace in keyspaces]
         self._states = Counter(entry.state for entry in entries)
         replicas = (entry.progress.caught_up_ms for entry in entries if entry.state == CatalogEntry.REPLICA)
         self._oldest_replica_ms = min(replicas, default=0)
-        before, self._requests = self._requests, {one.id: one.writes + one.reads for one in keyspaces}
-        busiest = nlargest(SELECTED, self._requests, key=lambda one: self._requests[one] - before.get(one, 0))
-        self._selected = sorted({*busiest, *(one.id for one in nlargest(SELECTED, keyspaces, key=_fullness))})
+        previous_requests, self._requests = (
+            self._requests,
+            {keyspace.id: keyspace.writes + keyspace.reads for keyspace in keyspaces},
+        )
+        busiest = nlargest(
+            MAX_SELECTED,
+            self._requests,
+            key=lambda keyspace: self._requests[keyspace] - previous_requests.get(keyspace, 0),
+        )
+        self._selected = sorted(
+            {*busiest, *(keyspace.id for keyspace in nlargest(MAX_SELECTED, keyspaces, key=_fullness))}
+        )
 
 
 def _fullness(keyspace: NamedKeyspace) -> tuple[bool, float]:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from kvorum.node.apply.machine.named import PURGING, row_of, stored_ids
+from kvorum.node.apply.machine.named import PURGING, keyspace_row, stored_ids
 from kvorum.node.apply.mvcc.database import ROWS_END, Database
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.prefixed import prefix_of
@@ -43,7 +43,7 @@ class Purger:
             return False
         try:
             # A crash before the deletion is committed would bring the keyspace back without its rows.
-            is_done = row_of(self.queue[0]) not in self._database.pending and self._delete_slice(self.queue[0])
+            is_done = keyspace_row(self.queue[0]) not in self._database.pending and self._delete_slice(self.queue[0])
         except Exception as error:
             if not is_database_error(error):
                 raise
@@ -57,12 +57,12 @@ class Purger:
         prefix = prefix_of(keyspace_id)
         rows = []
         size_bytes = 0
-        for row, value in self._database.committed(self._position or prefix, prefix + ROWS_END):
+        for row, value in self._database.scan_committed(self._position or prefix, prefix + ROWS_END):
             rows.append(row)
             size_bytes += len(value) + ROW_BYTES
             if size_bytes >= SLICE_BYTES:
                 break
-        self._database.write_unbatched((row, None) for row in rows or [row_of(keyspace_id)])
+        self._database.write_unbatched((row, None) for row in rows or [keyspace_row(keyspace_id)])
         self._position = rows[-1] if rows else b""
         if not rows:
             self.queue.popleft()

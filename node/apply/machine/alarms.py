@@ -23,7 +23,7 @@ class Alarms:
     """The set of active alarms. Those of a named keyspace are given the default keyspace's as `cluster`."""
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]], cluster: Alarms | None = None) -> None:
-        self._cluster = {} if cluster is None else cluster._active
+        self._cluster_alarms = {} if cluster is None else cluster._active
         self._active: dict[tuple[int, int], AlarmMember] = {}
         for _, value in rows:
             alarm = AlarmMember.FromString(value)
@@ -31,8 +31,7 @@ class Alarms:
 
     @property
     def any_active(self) -> bool:
-        """Whether there is any alarm."""
-        return bool(self._active or self._cluster)
+        return bool(self._active or self._cluster_alarms)
 
     def active(self, type_: int = AlarmType.NONE) -> list[AlarmMember]:
         """All alarms, or those of one type, in a fixed order."""
@@ -40,12 +39,12 @@ class Alarms:
 
     def inherited(self) -> list[AlarmMember]:
         """The default keyspace's alarms that apply here too. Its own quota does not."""
-        shared = sorted(self._cluster.items())
+        shared = sorted(self._cluster_alarms.items())
         return [
             alarm for key, alarm in shared if key[0] == AlarmType.CORRUPT or key == (AlarmType.NOSPACE, ALL_KEYSPACES)
         ]
 
-    def refusal(self, grows: bool) -> Status | None:
+    def rejection(self, grows: bool) -> Status | None:
         """The error that rejects a write, if any. `grows`: the write may use more space. CORRUPT wins (MA17)."""
         if not self.any_active:
             return None
@@ -65,20 +64,20 @@ class Alarms:
             if request.alarm == AlarmType.NONE:
                 return [], []
             alarm = AlarmMember(memberID=request.memberID, alarm=request.alarm)
-            known = key in self._active
+            was_active = key in self._active
             self._active[key] = alarm
-            return [alarm], [] if known else [(_row(key), alarm.SerializeToString(deterministic=True))]
+            return [alarm], [] if was_active else [(_row(key), alarm.SerializeToString(deterministic=True))]
         assert request.action == AlarmRequest.DEACTIVATE, "the front lets no unknown action through"
-        gone = self._active.pop(key, None)
-        return ([], []) if gone is None else ([gone], [(_row(key), None)])
+        removed = self._active.pop(key, None)
+        return ([], []) if removed is None else ([removed], [(_row(key), None)])
 
 
-def figure(active: Iterable[AlarmMember]) -> list[list[Any]]:
+def alarms_metric(active: Iterable[AlarmMember]) -> list[list[Any]]:
     """etcd_debugging_server_alarms."""
     return [[[f"{alarm.memberID:x}", _type_name(alarm)], 1] for alarm in active]
 
 
-def describe(alarm: AlarmMember) -> str:
+def format_alarm(alarm: AlarmMember) -> str:
     """Formats an alarm (MA3). Unknown alarm types are stored and listed too (MA11)."""
     return f"memberID:{alarm.memberID} alarm:{_type_name(alarm)}"
 

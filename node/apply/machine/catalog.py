@@ -31,7 +31,7 @@ IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
 MAX_NUMBER: Final = 1 << 62
 """Limit on epochs and bumped revisions, which leaves room to count on."""
 
-_FROM: Final = {
+_ALLOWED_STATES: Final = {
     ChangeRequest.LINK: (ACTIVE,),
     ChangeRequest.CLAIM: (REPLICA,),
     ChangeRequest.OPEN: (REPLICA,),
@@ -62,13 +62,14 @@ def check_version(entry: CatalogEntry, copy_id: int, version: int) -> None:
 
 
 def transition(before: CatalogEntry, request: ChangeRequest, revision: int, lease_count: int) -> CatalogEntry:
-    """The entry after `request`, for a copy at `revision` that knows the TTL of so many leases. Raises ApiError."""
-    require(request.action in _FROM, f"unknown action {request.action}")
+    """The entry after `request`, for a copy at `revision` that knows the TTLs of `lease_count` leases. Raises
+    ApiError."""
+    require(request.action in _ALLOWED_STATES, f"unknown action {request.action}")
     require(before.name or request.action < ChangeRequest.UPDATE, "this action requires a named keyspace")
     check_version(before, request.id, request.version)
     action = ChangeRequest.Action.Name(request.action).lower()
     state = CatalogEntry.State.Name(before.state).lower()
-    require(before.state in _FROM[request.action], f'cannot {action} a keyspace in the state "{state}"')
+    require(before.state in _ALLOWED_STATES[request.action], f'cannot {action} a keyspace in the state "{state}"')
     require(request.epoch < MAX_NUMBER, "the epoch is too large")
     entry = _next_version(before)
     match request.action:
@@ -83,30 +84,30 @@ def transition(before: CatalogEntry, request: ChangeRequest, revision: int, leas
             entry.replicator = request.replicator
         case ChangeRequest.OPEN:
             require(entry.attempt.phase not in IN_PROGRESS, "another cutover is in progress")
-            _open(entry, request)
+            _open_attempt(entry, request)
         case ChangeRequest.SEAL:
             require(request.revision == revision, f"the replica is at revision {revision}")
             require(request.lease_count == lease_count, f"the replica has {lease_count} leases")
-            _advance(entry, request, Attempt.SEALED)
+            _advance_attempt(entry, request, Attempt.SEALED)
         case ChangeRequest.ABORT:
-            _advance(entry, request, Attempt.ABORTED)
+            _advance_attempt(entry, request, Attempt.ABORTED)
         case ChangeRequest.PROMOTE:
             require(entry.attempt.phase == Attempt.SEALED, "the cutover is not sealed")
             require(request.revision == revision, f"the replica is at revision {revision}")
-            _advance(entry, request, Attempt.PROMOTED)
+            _advance_attempt(entry, request, Attempt.PROMOTED)
             entry.state = ACTIVE
             entry.epoch += 1
         case ChangeRequest.FREEZE:
             require(entry.lineage, "the keyspace is not linked")
-            _open(entry, request)
+            _open_attempt(entry, request)
             entry.state = FROZEN
         case ChangeRequest.THAW if entry.state == FROZEN:
-            _advance(entry, request, Attempt.ABORTED)
+            _advance_attempt(entry, request, Attempt.ABORTED)
             entry.state = ACTIVE
         case ChangeRequest.RETIRE:
             if request.HasField("attempt"):
                 require(entry.state == FROZEN, "the keyspace is not frozen")
-                _advance(entry, request, Attempt.PROMOTED)
+                _advance_attempt(entry, request, Attempt.PROMOTED)
             entry.state = RETIRED
         case ChangeRequest.FORCE:
             require(request.epoch > entry.epoch, f"the epoch must be above {entry.epoch}")
@@ -143,14 +144,14 @@ def check_settings(settings: Settings) -> None:
     require(not all(retentions), "the retention is either a time or a number of revisions")
 
 
-def retired(before: CatalogEntry) -> CatalogEntry:
+def retired_entry(before: CatalogEntry) -> CatalogEntry:
     """The entry after a restore or --force-new-cluster: the data may predate a cutover."""
     entry = _next_version(before)
     entry.state = RETIRED
     return entry
 
 
-def successor(imported: CatalogEntry, old: CatalogEntry) -> CatalogEntry:
+def successor_entry(imported: CatalogEntry, old: CatalogEntry) -> CatalogEntry:
     """The entry of a copy that replaces `old`. Proxies prefer it, because it has the next epoch of the same lineage."""
     entry = CatalogEntry()
     entry.CopyFrom(imported)
@@ -166,13 +167,13 @@ def _next_version(before: CatalogEntry) -> CatalogEntry:
     return entry
 
 
-def _open(entry: CatalogEntry, request: ChangeRequest) -> None:
+def _open_attempt(entry: CatalogEntry, request: ChangeRequest) -> None:
     require(request.attempt.id, "an attempt requires an ID")
     entry.attempt.CopyFrom(request.attempt)
     entry.attempt.phase = Attempt.OPEN
 
 
-def _advance(entry: CatalogEntry, request: ChangeRequest, phase: Attempt.Phase) -> None:
+def _advance_attempt(entry: CatalogEntry, request: ChangeRequest, phase: Attempt.Phase) -> None:
     attempt = entry.attempt
     require(attempt.id == request.attempt.id and attempt.phase in IN_PROGRESS, "this cutover is not in progress")
     attempt.phase = phase

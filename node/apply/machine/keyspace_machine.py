@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.replica import Replica
@@ -50,10 +50,10 @@ from kvorum.pb.rpc_pb2 import (
     TxnRequest,
 )
 
-NOSPACE_REFUSES: Final = frozenset({Op.PUT, Op.LEASE_GRANT})
+REJECTED_ON_NOSPACE: Final = frozenset({Op.PUT, Op.LEASE_GRANT})
 """Operations that NOSPACE rejects, besides transactions with a put (MA13)."""
 
-CORRUPT_REFUSES: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT, Op.LEASE_GRANT, Op.LEASE_REVOKE})
+REJECTED_ON_CORRUPT: Final = frozenset({Op.PUT, Op.DELETE_RANGE, Op.TXN, Op.COMPACT, Op.LEASE_GRANT, Op.LEASE_REVOKE})
 """Operations that CORRUPT rejects: all that modify keys or leases (MA16)."""
 
 PUT: Final = int(Op.PUT)
@@ -83,18 +83,18 @@ CheckedHandler = Callable[[bytes, int, bytes, Handler], bytes]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
 
 
-class Cluster(Protocol):
+class SharedState(Protocol):
     """What all keyspaces of a member share: see `StateMachine`."""
 
     applied_index: int
     txns: int
-    granted: int
+    leases_granted: int
     granted_ttl_s: Histogram
-    revoked: int
-    logged_in: Callable[[str, bytes], None]
-    apart: Callable[[int, Handler], Handler]
+    leases_revoked: int
+    on_login: Callable[[str, bytes], None]
+    timed: Callable[[int, Handler], Handler]
 
-    def need_format(self, number: int) -> None:
+    def require_format(self, number: int) -> None:
         """Raises the store format with the current request."""
 
     def notify_fronts(self, notice: bytes) -> None:
@@ -108,23 +108,22 @@ class KeyspaceMachine:
     """A named keyspace's ADDRESS."""
     is_deleted = False
 
-    def __init__(self, cluster: Cluster, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
-        self._cluster = cluster
+    def __init__(self, shared: SharedState, store: Store, lessor: Lessor, alarms: Alarms, users: AuthStore) -> None:
+        self._shared = shared
         self.store = store
         self.lessor = lessor
         self.alarms = alarms
         self.users = users
         self.replica = Replica(store, lessor, users, alarms)
-        self._access = self.access
-        self._rights = users.rights
+        self._notified_access = self.access
+        self._permissions_for = users.permissions_for
         self._may_grow: Callable[[TxnRequest], bool] = has_put
 
     @cached_property
-    def guard(self) -> Authorizer:
-        """The permission checks."""
+    def authorizer(self) -> Authorizer:
         return Authorizer(self.users, self.lessor)
 
-    def _make_handlers(self, more: Handlers) -> Handlers:
+    def _make_handlers(self, extra: Handlers) -> Handlers:
         store = self.store
         handlers: Handlers = {
             Op.DELETE_RANGE: store.delete_range,
@@ -136,11 +135,11 @@ class KeyspaceMachine:
             Op.ALARM: self._alarm,
             Op.AUTHENTICATE: self._authenticate,
             **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
-            Op.CATALOG_CHANGE: partial(self._replication, self.replica.change),
-            Op.REPLICATE: partial(self._replication, self.replica.replicate),
-            **more,
+            Op.CATALOG_CHANGE: partial(self._execute_replication, self.replica.change_entry),
+            Op.REPLICATE: partial(self._execute_replication, self.replica.replicate),
+            **extra,
         }
-        return {Op.PUT: store.put, **{op: self._cluster.apart(op, handler) for op, handler in handlers.items()}}
+        return {Op.PUT: store.put, **{op: self._shared.timed(op, handler) for op, handler in handlers.items()}}
 
     @property
     def access(self) -> tuple[bool, int]:
@@ -158,64 +157,64 @@ class KeyspaceMachine:
     def _add_rows(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         self.store.database.pending.update(rows)
 
-    def check_read(self, op: int, asks: bytes, body: bytes) -> None:
-        """Authorizes a read-only request for the caller `asks` (`pack_user`). Raises ApiError."""
-        self.replica.check(op)
+    def check_read(self, op: int, caller: bytes, body: bytes) -> None:
+        """Authorizes a read-only request for the caller `caller` (`pack_user`). Raises ApiError."""
+        self.replica.require_active(op)
         if self.users.enabled:
-            self.guard.check(op, asks, body)
+            self.authorizer.check(op, caller, body)
 
-    def _checked(self) -> CheckedHandler | None:
+    def _checking_wrapper(self) -> CheckedHandler | None:
         """The wrapper that checks each request before execution, or None if no check is needed."""
         if self.alarms.any_active or self.replica.rejection:
             return self._execute_restricted
         return self._execute_authorized if self.users.enabled else None
 
-    def _execute_restricted(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_restricted(self, caller: bytes, op: int, body: bytes, handler: Handler) -> bytes:
         """Alarms are checked before permissions (P1)."""
-        self.replica.check(op)
-        if op in CORRUPT_REFUSES:
-            self._refuse_under_alarm(op, body)
-        return self._execute_authorized(asks, op, body, handler) if self.users.enabled else handler(body)
+        self.replica.require_active(op)
+        if op in REJECTED_ON_CORRUPT:
+            self._reject_if_alarmed(op, body)
+        return self._execute_authorized(caller, op, body, handler) if self.users.enabled else handler(body)
 
-    def _execute_authorized(self, asks: bytes, op: int, body: bytes, handler: Handler) -> bytes:
+    def _execute_authorized(self, caller: bytes, op: int, body: bytes, handler: Handler) -> bytes:
         """Executes the request if the caller has permission."""
         if op != PUT:
-            self.guard.check(op, asks, body)
+            self.authorizer.check(op, caller, body)
             return handler(body)
         request = PutRequest.FromString(body)  # the hot path: parse only once
-        rights = self._rights(asks)
+        permissions = self._permissions_for(caller)
         key = request.key
         lease = request.lease
-        if lease or not rights.for_put(key) & 1 or request.prev_kv:
-            self.guard.check_put(rights, request)
+        if lease or not permissions.write_parity(key) & 1 or request.prev_kv:
+            self.authorizer.check_put(permissions, request)
         return self.store.put(body, (request, key, lease))
 
-    def _refuse_under_alarm(self, op: int, body: bytes) -> None:
-        grows = op in NOSPACE_REFUSES or (op == Op.TXN and self._may_grow(TxnRequest.FromString(body)))
-        status: Status | None = self.alarms.refusal(grows)
+    def _reject_if_alarmed(self, op: int, body: bytes) -> None:
+        grows = op in REJECTED_ON_NOSPACE or (op == Op.TXN and self._may_grow(TxnRequest.FromString(body)))
+        status: Status | None = self.alarms.rejection(grows)
         if status is not None:
             raise ApiError(status)
 
     def _txn(self, body: bytes) -> bytes:
-        self._cluster.txns += 1
+        self._shared.txns += 1
         fields = guarded_put(body)
         return (fields is not None and self.store.guarded_put(fields)) or self.store.txn(body)
 
     def _lease_grant(self, body: bytes) -> bytes:
         request = LeaseGrantRequest.FromString(body)
         self.lessor.grant(request.ID, request.TTL)
-        self._cluster.granted += 1
-        self._cluster.granted_ttl_s.observe(request.TTL)
+        self._shared.leases_granted += 1
+        self._shared.granted_ttl_s.observe(request.TTL)
         return self.store.header() + LeaseGrantResponse(ID=request.ID, TTL=request.TTL).SerializeToString()
 
     def _lease_revoke(self, body: bytes) -> bytes:
         self.store.delete_keys(self.lessor.revoke(LeaseRevokeRequest.FromString(body).ID))
-        self._cluster.revoked += 1
+        self._shared.leases_revoked += 1
         return self.store.header()
 
     def _lease_checkpoint(self, body: bytes) -> bytes:
-        for found in LeaseCheckpointRequest.FromString(body).checkpoints:
-            self.lessor.checkpoint(found.ID, found.remaining_TTL)
+        for checkpoint in LeaseCheckpointRequest.FromString(body).checkpoints:
+            self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
         return self.store.header()
 
     def _alarm(self, body: bytes) -> bytes:
@@ -225,28 +224,28 @@ class KeyspaceMachine:
 
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
         self._add_rows(self.users.execute(request.FromString(body)))
-        self._cluster.need_format(USERS_FORMAT)
-        self._report_access()
+        self._shared.require_format(USERS_FORMAT)
+        self._notify_access_change()
         return self.store.header()
 
-    def _replication(self, handler: Handler, body: bytes) -> bytes:
+    def _execute_replication(self, handler: Handler, body: bytes) -> bytes:
         reply = handler(body)
         if self.replica.entry.version:
-            self._cluster.need_format(CATALOG_FORMAT)
-        self._report_access()
+            self._shared.require_format(CATALOG_FORMAT)
+        self._notify_access_change()
         return reply
 
-    def _report_access(self) -> None:
-        if self._access != self.access:
-            self._access = self.access
-            self._cluster.notify_fronts(ACCESS.pack(*self._access) + self.address)
+    def _notify_access_change(self) -> None:
+        if self._notified_access != self.access:
+            self._notified_access = self.access
+            self._shared.notify_fronts(ACCESS.pack(*self._notified_access) + self.address)
 
     def _authenticate(self, body: bytes) -> bytes:
         """Issues a token after a verified login; its suffix is the entry's index (A10)."""
         login = Login.FromString(body)
         self.users.check_login(login.name, login.hash)
         # A client may take a replica's token to the source. etcd would wait for the index, but rejects a third part.
-        mark = ".standby" if self.replica.rejection else ""
-        token = f"{login.prefix}{mark}.{self._cluster.applied_index + 1}"
-        self._cluster.logged_in(self.token_key(token), pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
+        suffix = ".standby" if self.replica.rejection else ""
+        token = f"{login.prefix}{suffix}.{self._shared.applied_index + 1}"
+        self._shared.on_login(self.token_key(token), pack_user(login.name, self.users.revision, AuthMethod.LOGIN))
         return self.store.header() + AuthenticateResponse(token=token).SerializeToString()

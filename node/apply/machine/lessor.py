@@ -29,17 +29,17 @@ UNKNOWN_TTL: Final = 0
 """The TTL of a lease that a replica knows only from its keys. The cutover copies the real one."""
 
 MAX_TTL_S: Final = 9_000_000_000
-IN_FLIGHT: Final = 256
-IN_FLIGHT_KEYS: Final = 512
+MAX_IN_FLIGHT: Final = 256
+MAX_IN_FLIGHT_KEYS: Final = 512
 """Limits on revocations in flight and on their keys (L22), which bound a client write's delay to a few ms."""
 RETRY_S: Final = 3.0
-GAP_S: Final = 1.0
-TOGETHER: Final = 1000
+MAX_CLOCK_GAP_S: Final = 1.0
+MAX_EXPIRIES_PER_S: Final = 1000
 """A new leader schedules at most this many leases to expire in any one second (L24)."""
 
-CHECKPOINT_S: Final = 300.0
+CHECKPOINT_INTERVAL_S: Final = 300.0
 """Leases with a longer remaining TTL are checkpointed, at this interval (L27)."""
-CHECKPOINTS: Final = 1000
+MAX_CHECKPOINTS: Final = 1000
 """Maximum checkpoints per request."""
 
 WAIT: Final = -1
@@ -66,21 +66,21 @@ class TimeToLive(NamedTuple):
 class Ranges(Protocol):
     """An immutable set of key ranges."""
 
-    def hold(self, start: bytes, end: bytes) -> bool:
+    def covers(self, start: bytes, end: bytes) -> bool:
         """Whether the whole range is covered; an empty end means one key."""
 
-    def hold_all(self, keys: Collection[bytes]) -> bool:
+    def covers_all(self, keys: Collection[bytes]) -> bool:
         """Whether all these keys are covered."""
 
 
 class _Lease:
-    __slots__ = ("due_s", "id", "keys", "slot", "ttl_s", "within")
+    __slots__ = ("covering_ranges", "due_s", "id", "keys", "slot", "ttl_s")
 
     def __init__(self, lease_id: int, ttl_s: int) -> None:
         self.id = lease_id
         self.ttl_s = ttl_s
         self.keys: set[bytes] | None = None  # created lazily: an empty set takes 216 bytes
-        self.within: Ranges | None = None  # the last caller's ranges, known to cover all keys
+        self.covering_ranges: Ranges | None = None  # the last caller's ranges, known to cover all keys
         self.due_s = inf  # expiry in lease time, on the leader; inf until scheduled, -inf once revoked
         self.slot = -1  # key in `_slots`; -1 for none
 
@@ -97,31 +97,31 @@ class Lessor:
     def __init__(self, *, checkpoints: bool = False, clock: "Lessor | None" = None) -> None:
         self._clock = clock
         self._leases: dict[int, _Lease] = {}
-        self._left_s_logged: dict[int, int] = {}  # the checkpoints, by lease
+        self._checkpointed_ttls: dict[int, int] = {}  # the checkpoints, by lease
         self._rows: dict[bytes, bytes | None] = {}
         self._revoked: tuple[int, set[bytes]] = (0, set())
-        self.attached = 0
+        self.attached_keys = 0
         """The number of keys with a lease."""
         self.paused = False
         """No lease expires, because the keyspace is not active."""
         # Leader-only state.
-        self._resumed = False  # `_fresh` holds all leases
+        self._needs_reschedule = False  # `_unscheduled` holds all leases
         self.promotions = 0
-        self._primary = False
+        self._is_primary = False
         self._valid_until = -inf
         self._extend_s = 0.0
         self._now = -inf
-        self._lapsed_s = 0.0
-        self._fresh: list[_Lease] = []  # granted since the last `now`
+        self._stopped_s = 0.0
+        self._unscheduled: list[_Lease] = []  # granted since the last `now`
         # Slot n holds, in order, the leases due within [n, n + 1) / _SLOTS_PER_S. A renewal moves its lease immediately
         # (0.5 us); a lazily updated heap would have to reinsert a burst of leases in one go, at 1 us each.
         self._slots: dict[int, dict[_Lease, None]] = {}
         self._slot_heap: list[int] = []  # may include stale slots
         self._due: deque[_Lease] = deque()  # from past slots; some have since been renewed or revoked
         self._in_flight: dict[int, float] = {}  # lease ID -> when its revocation was last proposed
-        self._checkpoints: bool = checkpoints if clock is None else clock._checkpoints
-        self._planned: OrderedDict[_Lease, float] = OrderedDict()  # when to checkpoint, the earliest first
-        self.outdated: dict[int, float] = {}
+        self._checkpoints_enabled: bool = checkpoints if clock is None else clock._checkpoints_enabled
+        self._checkpoint_queue: OrderedDict[_Lease, float] = OrderedDict()  # when to checkpoint, the earliest first
+        self.stale_checkpoints: dict[int, float] = {}
         """Renewed leases with a checkpoint -> when clearing it was last proposed. Their renewals wait for that."""
 
     def __len__(self) -> int:
@@ -141,8 +141,8 @@ class Lessor:
         assert lease_id and ttl_s > 0, "the front chooses the id and raises the TTL"
         lease = self._leases[lease_id] = _Lease(lease_id, ttl_s)
         self._rows[_ROW.pack(LEASE_TABLE, lease_id)] = _TTL.pack(ttl_s)
-        if self._primary:
-            self._fresh.append(lease)
+        if self._is_primary:
+            self._unscheduled.append(lease)
 
     def revoke(self, lease_id: int) -> list[bytes]:
         """Removes a lease and returns its sorted keys (L20). The caller deletes them, which detaches each.
@@ -159,27 +159,26 @@ class Lessor:
         self._set_checkpoint(lease_id, 0)
         self._in_flight.pop(lease_id, None)
         lease.due_s = -inf
-        self._unslot(lease)
+        self._remove_from_slot(lease)
         return sorted(keys)
 
-    def checkpoint(self, lease_id: int, left_s: int) -> None:
+    def checkpoint(self, lease_id: int, remaining_s: int) -> None:
         """Records a lease's remaining TTL; 0 or the full TTL clears the checkpoint."""
         lease = self._leases.get(lease_id)
         if lease is not None:
-            self._set_checkpoint(lease_id, left_s if left_s < lease.ttl_s else 0)
-            if self._primary:
-                self._plan(lease)
+            self._set_checkpoint(lease_id, remaining_s if remaining_s < lease.ttl_s else 0)
+            if self._is_primary:
+                self._schedule_checkpoint(lease)
 
-    def _set_checkpoint(self, lease_id: int, left_s: int) -> None:
-        if left_s > 0:
-            self._left_s_logged[lease_id] = left_s
-            self._rows[_ROW.pack(CHECKPOINT_TABLE, lease_id)] = _TTL.pack(left_s)
-        elif self._left_s_logged.pop(lease_id, None) is not None:
+    def _set_checkpoint(self, lease_id: int, remaining_s: int) -> None:
+        if remaining_s > 0:
+            self._checkpointed_ttls[lease_id] = remaining_s
+            self._rows[_ROW.pack(CHECKPOINT_TABLE, lease_id)] = _TTL.pack(remaining_s)
+        elif self._checkpointed_ttls.pop(lease_id, None) is not None:
             self._rows[_ROW.pack(CHECKPOINT_TABLE, lease_id)] = None
-        self.outdated.pop(lease_id, None)
+        self.stale_checkpoints.pop(lease_id, None)
 
     def exists(self, lease_id: int) -> bool:
-        """Whether the lease exists."""
         return lease_id in self._leases
 
     def attach(self, key: bytes, lease_id: int) -> None:
@@ -192,13 +191,12 @@ class Lessor:
             lease.keys = {key}
         else:
             lease.keys.add(key)
-        if lease.within is not None and not lease.within.hold(key, b""):
-            lease.within = None
+        if lease.covering_ranges is not None and not lease.covering_ranges.covers(key, b""):
+            lease.covering_ranges = None
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = b""
-        self.attached += 1
+        self.attached_keys += 1
 
     def detach(self, key: bytes, lease_id: int) -> None:
-        """Detaches a key from its lease."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             assert lease.keys is not None
@@ -210,7 +208,7 @@ class Lessor:
             assert lease_id == revoked_id
             keys.remove(key)
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = None
-        self.attached -= 1
+        self.attached_keys -= 1
 
     def set_ttl(self, lease_id: int, ttl_s: int) -> None:
         """Creates or updates a replica's lease."""
@@ -225,14 +223,14 @@ class Lessor:
     def resume(self) -> None:
         """Ends the pause: every lease restarts with its full TTL. Revocations in flight stay pending."""
         self.paused = False
-        for lease_id in list(self._left_s_logged):
+        for lease_id in list(self._checkpointed_ttls):
             self._set_checkpoint(lease_id, 0)
-        self._restart_later()
+        self._defer_reschedule()
 
-    def _restart_later(self) -> None:
-        if self._primary and self._leases:
-            self._fresh = list(self._leases.values())
-            self._resumed = True
+    def _defer_reschedule(self) -> None:
+        if self._is_primary and self._leases:
+            self._unscheduled = list(self._leases.values())
+            self._needs_reschedule = True
 
     def drain_rows(self) -> list[Change]:
         """Returns the rows changed since the last call, to be written atomically with the related data.
@@ -261,11 +259,11 @@ class Lessor:
             if lease.keys is None:
                 lease.keys = set()
             lease.keys.add(row[_ROW.size :])
-            self.attached += 1
+            self.attached_keys += 1
         for row, value in checkpoints:
             _, lease_id = _ROW.unpack(row)
             if lease_id in self._leases:  # otherwise a release without checkpoint support revoked it
-                self._left_s_logged[lease_id] = _TTL.unpack(value)[0]
+                self._checkpointed_ttls[lease_id] = _TTL.unpack(value)[0]
 
     def keys_of(self, lease_id: int) -> Collection[bytes]:
         """The keys attached to a lease, in no order; none when there is no such lease."""
@@ -276,11 +274,11 @@ class Lessor:
         """Whether all keys of a lease are within these ranges. Cached for the last caller, because a lease may have a
         million keys and be renewed every second."""
         lease = self._leases.get(lease_id)
-        if lease is None or not lease.keys or lease.within is ranges:
+        if lease is None or not lease.keys or lease.covering_ranges is ranges:
             return True
-        if not ranges.hold_all(lease.keys):
+        if not ranges.covers_all(lease.keys):
             return False
-        lease.within = ranges
+        lease.covering_ranges = ranges
         return True
 
     # Expiry on the leader.
@@ -293,82 +291,82 @@ class Lessor:
         """
         self.demote()
         self.promotions += 1
-        self._primary = True
+        self._is_primary = True
         self._valid_until = valid_until
         self._extend_s = extend_s
         self._now = now
-        self._lapsed_s = 0.0
-        self._restart(self.lease_time())
+        self._stopped_s = 0.0
+        self._reschedule_all(self.lease_time())
 
     def renew_leadership(self, now: float, valid_until: float) -> None:
         """Extends leadership to `valid_until`, as confirmed by a quorum in the term of the promotion.
 
         Any gap since the previous confirmation expired does not count toward TTLs.
         """
-        assert self._primary
-        self.turn(now)
+        assert self._is_primary
+        self.advance_clock(now)
         if self._now > self._valid_until:
-            self._lapsed_s += self._now - self._valid_until
+            self._stopped_s += self._now - self._valid_until
             self._valid_until = self._now
         self._valid_until = max(self._valid_until, valid_until)
 
     def limit_leadership(self, now: float, valid_until: float) -> None:
         """Caps confirmed leadership at `valid_until`, because other members can now vote."""
-        assert self._primary
-        self.turn(now)
+        assert self._is_primary
+        self.advance_clock(now)
         self._valid_until = min(self._valid_until, valid_until)
 
     def demote(self) -> None:
         """Stops lease time on loss of leadership (L25). The caller must fail waiting keep-alives."""
-        self._primary = False
+        self._is_primary = False
         self._valid_until = -inf
-        self._resumed = False
-        self._fresh.clear()
+        self._needs_reschedule = False
+        self._unscheduled.clear()
         self._slots.clear()
         self._slot_heap.clear()
         self._due.clear()
         self._in_flight.clear()
-        self._planned.clear()
-        self.outdated.clear()
+        self._checkpoint_queue.clear()
+        self.stale_checkpoints.clear()
         for lease in self._leases.values():
             lease.slot = -1
 
-    def turn(self, now: float) -> None:
-        """Advances the clock. Call it at least twice a second; a gap above GAP_S does not count toward TTLs.
+    def advance_clock(self, now: float) -> None:
+        """Advances the clock. Call it at least twice a second; a gap above MAX_CLOCK_GAP_S does not count toward TTLs.
 
         Such a gap means a long request or a paused machine, during which no keep-alive could be served.
         """
         gap = now - self._now
         if (clock := self._clock) is not None:
-            clock.turn(now)
-            self._follow(clock)
+            clock.advance_clock(now)
+            self._follow_clock(clock)
         elif gap <= 0:
             return
-        elif gap > GAP_S and self._primary:
+        elif gap > MAX_CLOCK_GAP_S and self._is_primary:
             before = self.lease_time()
             self._now = now
-            self._lapsed_s += self.lease_time() - before
+            self._stopped_s += self.lease_time() - before
         else:
             self._now = now
-        if self._fresh:
-            self._begin_fresh()
+        if self._unscheduled:
+            self._schedule_new_leases()
 
-    def _follow(self, clock: "Lessor") -> None:
-        if self.promotions != clock.promotions or self._primary != clock._primary:
+    def _follow_clock(self, clock: "Lessor") -> None:
+        if self.promotions != clock.promotions or self._is_primary != clock._is_primary:
             self.demote()
-            self.promotions, self._primary, self._extend_s = clock.promotions, clock._primary, clock._extend_s
-            self._restart_later()
-        self._now, self._lapsed_s, self._valid_until = clock._now, clock._lapsed_s, clock._valid_until
+            self.promotions, self._is_primary, self._extend_s = clock.promotions, clock._is_primary, clock._extend_s
+            self._defer_reschedule()
+        self._now, self._stopped_s, self._valid_until = clock._now, clock._stopped_s, clock._valid_until
 
     @property
     def due_s(self) -> float:
-        """The lease time before which `expired` and `checkpoints` return nothing, unless a request intervenes."""
+        """The lease time before which `take_expired` and `checkpoints` return nothing, unless a request intervenes."""
         if self.paused:
             return inf
-        if self._fresh or self._due or self._in_flight or self.outdated:
+        if self._unscheduled or self._due or self._in_flight or self.stale_checkpoints:
             return -inf
         expiry_s = (self._slot_heap[0] + 1) / _SLOTS_PER_S if self._slot_heap else inf
-        return min(expiry_s, next(iter(self._planned.values()), inf))
+        return min(expiry_s, next(iter(self._checkpoint_queue.values()), inf))
 
     def keep_alive(self, lease_id: int, now: float) -> int:
         """Renews a lease. Returns its TTL in seconds (L7), 0 if it does not exist (L8), or WAIT.
@@ -377,7 +375,7 @@ class Lessor:
         renewed, but the response waits until its checkpoint is cleared. Raises NOT_PRIMARY if leadership is unconfirmed
         (L33).
         """
-        self.turn(now)
+        self.advance_clock(now)
         if self._now >= self._valid_until:
             raise ApiError(NOT_PRIMARY)
         lease = self._leases.get(lease_id)
@@ -385,56 +383,56 @@ class Lessor:
             return 0
         if lease_id in self._in_flight:
             return WAIT
-        self._schedule(lease, self._now - self._lapsed_s + lease.ttl_s)
-        if lease_id in self._left_s_logged:
-            self.outdated.setdefault(lease_id, -inf)
+        self._schedule(lease, self._now - self._stopped_s + lease.ttl_s)
+        if lease_id in self._checkpointed_ttls:
+            self.stale_checkpoints.setdefault(lease_id, -inf)
             return WAIT
         return lease.ttl_s
 
     def time_to_live(self, lease_id: int, now: float, *, keys: bool = False) -> TimeToLive:
         """The remaining TTL of a lease (L14, L15, L16). Raises NOT_PRIMARY unless this member is the leader."""
-        self.turn(now)
-        if not self._primary:
+        self.advance_clock(now)
+        if not self._is_primary:
             raise ApiError(NOT_PRIMARY)
         lease = self._leases.get(lease_id)
         if lease is None:
             return TimeToLive(-1, 0, ())
-        left_s = self._left_s(lease)
+        remaining_s = self._remaining_s(lease)
         # Some time has always passed since a grant or renewal, even if the clock does not show it.
-        whole_s = ceil(left_s) - 1 if left_s > 0 else int(left_s)
+        whole_s = ceil(remaining_s) - 1 if remaining_s > 0 else int(remaining_s)
         return TimeToLive(whole_s, lease.ttl_s, list(lease.keys or ()) if keys else ())
 
     def leases(self) -> list[int]:
         """All lease IDs: by ascending remaining TTL on the leader, unordered elsewhere (L18)."""
-        if not self._primary:
+        if not self._is_primary:
             return list(self._leases)
-        return [lease.id for lease in sorted(self._leases.values(), key=self._left_s)]
+        return [lease.id for lease in sorted(self._leases.values(), key=self._remaining_s)]
 
     @property
-    def backlog(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether expired leases wait for the revokes in flight."""
         return bool(self._due)
 
-    def expired(self, now: float) -> list[int]:
+    def take_expired(self, now: float) -> list[int]:
         """Returns the expired leases to revoke. Call it in each loop iteration, after serving keep-alives.
 
-        IN_FLIGHT and IN_FLIGHT_KEYS limit the revocations in flight (L22). One not applied within RETRY_S is returned
-        again (L31). Empty unless leadership is confirmed (L23).
+        MAX_IN_FLIGHT and MAX_IN_FLIGHT_KEYS limit the revocations in flight (L22). One not applied within RETRY_S is
+        returned again (L31). Empty unless leadership is confirmed (L23).
         """
-        self.turn(now)
+        self.advance_clock(now)
         now = self._now
-        if now >= self._valid_until or self.paused or self._resumed:
+        if now >= self._valid_until or self.paused or self._needs_reschedule:
             return []
         in_flight = self._in_flight
-        result = [lease_id for lease_id, asked_at in in_flight.items() if now - asked_at >= RETRY_S]
-        kept = self.lease_time()
-        self._collect(kept)
+        result = [lease_id for lease_id, proposed_at in in_flight.items() if now - proposed_at >= RETRY_S]
+        lease_now = self.lease_time()
+        self._queue_expired_slots(lease_now)
         due = self._due
         keys = sum(len(self.keys_of(lease_id)) for lease_id in in_flight)
-        while due and len(in_flight) < IN_FLIGHT and keys < IN_FLIGHT_KEYS:
+        while due and len(in_flight) < MAX_IN_FLIGHT and keys < MAX_IN_FLIGHT_KEYS:
             lease = due.popleft()
             # -inf: already revoked; in the future: renewed; in flight: queued twice.
-            if -inf < lease.due_s <= kept and lease.id not in in_flight:
+            if -inf < lease.due_s <= lease_now and lease.id not in in_flight:
                 in_flight[lease.id] = now
                 result.append(lease.id)
                 keys += len(lease.keys or ())
@@ -443,56 +441,62 @@ class Lessor:
         return result
 
     def checkpoints(self, now: float) -> list[tuple[int, int]]:
-        """Returns (lease ID, remaining seconds) checkpoints to propose. Call it after `expired`.
+        """Returns (lease ID, remaining seconds) checkpoints to propose. Call it after `take_expired`.
 
         A lost checkpoint is superseded by the next.
         """
-        if not self.outdated and not self._planned:
+        if not self.stale_checkpoints and not self._checkpoint_queue:
             return []
-        self.turn(now)
-        if self._now >= self._valid_until or self.paused or self._resumed:
+        self.advance_clock(now)
+        if self._now >= self._valid_until or self.paused or self._needs_reschedule:
             return []
-        due = [lease_id for lease_id, asked_at in self.outdated.items() if self._now - asked_at >= RETRY_S]
-        result = [(lease_id, 0) for lease_id in due[:CHECKPOINTS]]
+        due = [
+            lease_id for lease_id, proposed_at in self.stale_checkpoints.items() if self._now - proposed_at >= RETRY_S
+        ]
+        result = [(lease_id, 0) for lease_id in due[:MAX_CHECKPOINTS]]
         for lease_id, _ in result:
-            self.outdated[lease_id] = self._now
-        kept = self.lease_time()
-        planned = self._planned
-        while planned and len(result) < CHECKPOINTS:
-            lease, at = next(iter(planned.items()))
-            if at > kept:
+            self.stale_checkpoints[lease_id] = self._now
+        lease_now = self.lease_time()
+        queue = self._checkpoint_queue
+        while queue and len(result) < MAX_CHECKPOINTS:
+            lease, due_at = next(iter(queue.items()))
+            if due_at > lease_now:
                 break
-            del planned[lease]
-            if kept < lease.due_s <= kept + lease.ttl_s - 1:
-                result.append((lease.id, ceil(lease.due_s - kept)))
-            self._plan(lease)
+            del queue[lease]
+            if lease_now < lease.due_s <= lease_now + lease.ttl_s - 1:
+                result.append((lease.id, ceil(lease.due_s - lease_now)))
+            self._schedule_checkpoint(lease)
         return result
 
-    def _plan(self, lease: _Lease) -> None:
+    def _schedule_checkpoint(self, lease: _Lease) -> None:
         """Schedules a checkpoint if the lease will outlive the checkpoint interval."""
-        if self._checkpoints and lease not in self._planned and self._left_s(lease) > CHECKPOINT_S:
-            self._planned[lease] = self.lease_time() + CHECKPOINT_S
+        if (
+            self._checkpoints_enabled
+            and lease not in self._checkpoint_queue
+            and self._remaining_s(lease) > CHECKPOINT_INTERVAL_S
+        ):
+            self._checkpoint_queue[lease] = self.lease_time() + CHECKPOINT_INTERVAL_S
 
     # The expiry queue.
 
     def lease_time(self) -> float:
         """The clock of expiry."""
-        return min(self._now, self._valid_until) - self._lapsed_s
+        return min(self._now, self._valid_until) - self._stopped_s
 
-    def _left_s(self, lease: _Lease) -> float:
+    def _remaining_s(self, lease: _Lease) -> float:
         return lease.due_s - self.lease_time() if lease.due_s != inf else lease.ttl_s
 
-    def _begin_fresh(self) -> None:
+    def _schedule_new_leases(self) -> None:
         """Starts the TTLs of newly granted leases; log entries carry no timestamps."""
-        kept = self.lease_time()
-        if self._resumed:
-            self._resumed = False
-            self._restart(kept)
-        for lease in self._fresh:
+        lease_now = self.lease_time()
+        if self._needs_reschedule:
+            self._needs_reschedule = False
+            self._reschedule_all(lease_now)
+        for lease in self._unscheduled:
             if lease.due_s == inf:  # neither revoked nor renewed since
-                self._schedule(lease, kept + lease.ttl_s)
-                self._plan(lease)
-        self._fresh.clear()
+                self._schedule(lease, lease_now + lease.ttl_s)
+                self._schedule_checkpoint(lease)
+        self._unscheduled.clear()
 
     def _schedule(self, lease: _Lease, due_s: float) -> None:
         lease.due_s = due_s
@@ -500,7 +504,7 @@ class Lessor:
         if slot == lease.slot:
             return
         if lease.slot >= 0:
-            self._unslot(lease)
+            self._remove_from_slot(lease)
         lease.slot = slot
         leases = self._slots.get(slot)
         if leases is None:
@@ -513,7 +517,7 @@ class Lessor:
         else:
             leases[lease] = None
 
-    def _unslot(self, lease: _Lease) -> None:
+    def _remove_from_slot(self, lease: _Lease) -> None:
         if lease.slot >= 0:
             leases = self._slots[lease.slot]
             del leases[lease]
@@ -521,30 +525,30 @@ class Lessor:
                 del self._slots[lease.slot]
             lease.slot = -1
 
-    def _collect(self, kept: float) -> None:
+    def _queue_expired_slots(self, lease_now: float) -> None:
         """Queues the leases of past slots in order of expiry."""
         heap = self._slot_heap
-        while heap and heap[0] + 1 <= kept * _SLOTS_PER_S:
+        while heap and heap[0] + 1 <= lease_now * _SLOTS_PER_S:
             for lease in self._slots.pop(heappop(heap), ()):
                 lease.slot = -1
                 self._due.append(lease)
 
-    def _restart(self, kept: float) -> None:
-        """Reschedules every lease at its remaining TTL plus the extension, at most TOGETHER per second."""
-        self._fresh.clear()
+    def _reschedule_all(self, lease_now: float) -> None:
+        """Reschedules every lease at its remaining TTL plus the extension, at most MAX_EXPIRIES_PER_S per second."""
+        self._unscheduled.clear()
         self._slots.clear()
         self._slot_heap.clear()
         self._due.clear()
-        last: deque[float] = deque(maxlen=TOGETHER)
+        recent_expiries: deque[float] = deque(maxlen=MAX_EXPIRIES_PER_S)
 
-        def left_s(lease: _Lease) -> int:
-            return self._left_s_logged.get(lease.id, lease.ttl_s)
+        def remaining_s(lease: _Lease) -> int:
+            return self._checkpointed_ttls.get(lease.id, lease.ttl_s)
 
-        for lease in sorted(self._leases.values(), key=left_s):
-            due_s = kept + left_s(lease) + self._extend_s
-            if len(last) == TOGETHER:
-                due_s = max(due_s, last[0] + 1.0)
-            last.append(due_s)
+        for lease in sorted(self._leases.values(), key=remaining_s):
+            due_s = lease_now + remaining_s(lease) + self._extend_s
+            if len(recent_expiries) == MAX_EXPIRIES_PER_S:
+                due_s = max(due_s, recent_expiries[0] + 1.0)
+            recent_expiries.append(due_s)
             lease.slot = -1
             self._schedule(lease, due_s)
-            self._plan(lease)
+            self._schedule_checkpoint(lease)

@@ -18,11 +18,11 @@ from kvorum.node.apply.machine import alarms, catalog, lessor
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.catalog import require
-from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Cluster, Handlers, KeyspaceMachine
+from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, Handlers, KeyspaceMachine, SharedState
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Database
 from kvorum.node.apply.mvcc.store import CACHE_BYTES, EMPTY_BYTES, NamedStore
-from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, MAX_NAME_BYTES, OWN, Op
+from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, INTERNAL_USER, MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, AuthRoleAddRequest
 
@@ -55,14 +55,14 @@ _GROWS_USERS: Final = frozenset(
 )
 
 
-def row_of(keyspace_id: int) -> bytes:
+def keyspace_row(keyspace_id: int) -> bytes:
     """A keyspace's row in TABLE."""
     return TABLE + keyspace_id.to_bytes(8)
 
 
 def stored_ids(database: Database, state: bytes = LIVE) -> list[int]:
     """The committed keyspaces in this state."""
-    return [int.from_bytes(row[1:]) for row, value in database.table(TABLE) if value == state]
+    return [int.from_bytes(row[1:]) for row, value in database.scan_table(TABLE) if value == state]
 
 
 class NamedKeyspace(KeyspaceMachine):
@@ -74,14 +74,14 @@ class NamedKeyspace(KeyspaceMachine):
         default = owner.default
         leases = lessor.Lessor(clock=default.lessor)
         store = NamedStore(default.store, keyspace_id, leases, owner.caches)
-        table = store.database.table
+        table = store.database.scan_table
         if entry is not None:
             store.database.pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
         leases.restore(*map(table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
         own_alarms = alarms.Alarms(table(alarms.TABLE), default.alarms)
-        super().__init__(owner.cluster, store, leases, own_alarms, AuthStore(table(auth_rows.TABLE)))
+        super().__init__(owner.shared, store, leases, own_alarms, AuthStore(table(auth_rows.TABLE)))
         if self.replica.entry.id != keyspace_id:
-            raise store.database.missing(catalog.ROW)
+            raise store.database.missing_row_error(catalog.ROW)
         self.id = keyspace_id
         self.name = self.replica.entry.name
         self.quota_bytes = 0
@@ -93,7 +93,7 @@ class NamedKeyspace(KeyspaceMachine):
 
     @cached_property
     def _handlers(self) -> Handlers:
-        return self._make_handlers({Op.CATALOG_CHANGE: self._change, Op.KEYSPACE_REPLACE: self._replace})
+        return self._make_handlers({Op.CATALOG_CHANGE: self._change_catalog, Op.KEYSPACE_REPLACE: self._replace})
 
     @property
     def used_bytes(self) -> int:
@@ -112,57 +112,57 @@ class NamedKeyspace(KeyspaceMachine):
             assert op in _KNOWN_OPS, "this release does not know the operation"  # skipping it would diverge
             raise ApiError(errors.NOT_IN_KEYSPACE)
         self.writes += 1
-        checked = self._checked()
+        checked = self._checking_wrapper()
         return handler(body) if checked is None else checked(user, op, body, handler)
 
-    def check_read(self, op: int, asks: bytes, body: bytes) -> None:
+    def check_read(self, op: int, caller: bytes, body: bytes) -> None:
         if self.is_deleted:
             raise ApiError(errors.NO_KEYSPACE)
-        super().check_read(op, asks, body)
+        super().check_read(op, caller, body)
         if op == _KEEP_ALIVE:
             self._owner.renewed[self] = None
 
     def retire(self) -> None:
         """See `Replica.retire`."""
-        self._replication(self.replica.retire, b"")
-        self._owner.index(self)
+        self._execute_replication(self.replica.retire, b"")
+        self._owner.reindex(self)
 
-    def _change(self, body: bytes) -> bytes:
+    def _change_catalog(self, body: bytes) -> bytes:
         action = ChangeRequest.FromString(body).action
-        if action in _ACTIVATING and any(one is not self for one in self._owner.serving(self.name)):
+        if action in _ACTIVATING and any(copy is not self for copy in self._owner.serving_copies(self.name)):
             raise ApiError(errors.KEYSPACE_EXISTS)
-        reply = self.replica.change(body)
+        reply = self.replica.change_entry(body)
         if action == ChangeRequest.DELETE:
             self._delete()
         else:
             quota_before = self.quota_bytes or inf
-            self._owner.index(self)
+            self._owner.reindex(self)
             if (self.quota_bytes or inf) > quota_before:  # the operator may lack a login in the keyspace
                 for alarm in self.alarms.active(AlarmType.NOSPACE):
                     disarm = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=alarm.memberID, alarm=alarm.alarm)
                     self._add_rows(self.alarms.execute(disarm)[1])
-            self._report_access()
+            self._notify_access_change()
         return reply
 
     def _replace(self, body: bytes) -> bytes:
         request = ChangeRequest.FromString(body)
         catalog.check_version(self.replica.entry, request.id, request.version)
-        old = self._owner.replaced(self.name, request.replaces)
+        old = self._owner.check_replaceable(self.name, request.replaces)
         reply = self.replica.replace(request, old.replica)
         delete = ChangeRequest(action=ChangeRequest.DELETE, id=old.id, version=old.replica.entry.version)
         address = ADDRESS.pack(old.id, keyspaces.ANY_EPOCH)
-        self._owner.execute(address + OWN, Op.CATALOG_CHANGE, delete.SerializeToString())
-        self._owner.index(self)
-        self._report_access()
+        self._owner.execute(address + INTERNAL_USER, Op.CATALOG_CHANGE, delete.SerializeToString())
+        self._owner.reindex(self)
+        self._notify_access_change()
         return reply
 
     def _delete(self) -> None:
         self.is_deleted = True
         self._owner.remove(self)
-        self._cluster.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
+        self._shared.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
         self.store.compaction.release()
         self._handlers.clear()
-        self.guard.close()
+        self.authorizer.close()
         self.users.close()
 
     def _alarm(self, body: bytes) -> bytes:
@@ -185,8 +185,8 @@ class NamedKeyspace(KeyspaceMachine):
 class NamedKeyspaces:
     """All named keyspaces. Nothing here costs time for an idle one."""
 
-    def __init__(self, cluster: Cluster, default: KeyspaceMachine) -> None:
-        self.cluster = cluster
+    def __init__(self, shared: SharedState, default: KeyspaceMachine) -> None:
+        self.shared = shared
         self.default = default
         self.caches = CachePool(CACHE_BYTES)
         self.by_id: dict[int, NamedKeyspace] = {}
@@ -232,7 +232,7 @@ class NamedKeyspaces:
 
     def replace(self, body: bytes) -> bytes:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""
-        return self.execute(body[:_ADDRESS_BYTES] + OWN, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
+        return self.execute(body[:_ADDRESS_BYTES] + INTERNAL_USER, Op.KEYSPACE_REPLACE, body[_ADDRESS_BYTES:])
 
     def create(self, body: bytes, is_staged: bool = False) -> bytes:
         """CreateRequest to Description. A copy that `is_staged` is imported beside the one that it will replace."""
@@ -242,17 +242,17 @@ class NamedKeyspaces:
         catalog.check_settings(request.settings)
         require(request.nonce < 1 << 31 and (request.lineage or request.importing), "invalid nonce or lineage")
         copies = self._by_name.get(request.name, [])
-        is_retry = any(one.id >> 32 == request.nonce for one in copies)
+        is_retry = any(copy.id >> 32 == request.nonce for copy in copies)
         if is_staged and not is_retry:
             require(request.importing, "only an import can replace a keyspace")
-            self.replaced(request.name, request.replaces)
-        elif is_retry or any(self.serving(request.name) if request.importing else copies):
+            self.check_replaceable(request.name, request.replaces)
+        elif is_retry or any(self.serving_copies(request.name) if request.importing else copies):
             raise ApiError(errors.KEYSPACE_EXISTS)
         number = int.from_bytes(self._database.get(CREATED) or b"") + 1
         require(
             len(self.by_id) < MAX_KEYSPACES and number < 1 << 32, f"a cluster has at most {MAX_KEYSPACES} keyspaces"
         )
-        if (status := alarms.Alarms((), self.default.alarms).refusal(grows=True)) is not None:
+        if (status := alarms.Alarms((), self.default.alarms).rejection(grows=True)) is not None:
             raise ApiError(status)
 
         entry = CatalogEntry(
@@ -263,8 +263,8 @@ class NamedKeyspaces:
             settings=request.settings,
         )
         entry.state, entry.epoch = (catalog.IMPORTING, 0) if request.importing else (catalog.ACTIVE, 1)
-        self.cluster.need_format(KEYSPACES_FORMAT)
-        self._database.pending.update({CREATED: number.to_bytes(4), row_of(entry.id): LIVE})
+        self.shared.require_format(KEYSPACES_FORMAT)
+        self._database.pending.update({CREATED: number.to_bytes(4), keyspace_row(entry.id): LIVE})
         keyspace = NamedKeyspace(self, entry.id, entry)
         self._add(keyspace)
         self._dirty[keyspace] = None
@@ -276,17 +276,17 @@ class NamedKeyspaces:
             self._dirty[keyspace] = None
             keyspace.retire()
 
-    def page(self, body: bytes, free_bytes: int) -> bytes:
-        """ListRequest to Catalog."""
+    def list_page(self, body: bytes, free_bytes: int) -> bytes:
+        """Takes a ListRequest and returns one page of the Catalog."""
         request = ListRequest.FromString(body)
         response = Catalog(digest=self._digest, free_bytes=free_bytes)
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             ids = self._ids
             if request.names:
-                ids = SortedList({one.id for name in request.names for one in self._by_name.get(name, ())})
-            page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
-            response.more = len(page) > PAGE_ENTRIES
-            for keyspace in map(self.by_id.__getitem__, page[:PAGE_ENTRIES]):
+                ids = SortedList({copy.id for name in request.names for copy in self._by_name.get(name, ())})
+            list_page = list(islice(ids.irange(request.after_id + 1), PAGE_ENTRIES + 1))
+            response.more = len(list_page) > PAGE_ENTRIES
+            for keyspace in map(self.by_id.__getitem__, list_page[:PAGE_ENTRIES]):
                 if request.usage:
                     response.keyspaces.add().MergeFromString(keyspace.replica.describe(b"", keyspace.usage()))
                 else:
@@ -295,20 +295,20 @@ class NamedKeyspaces:
 
     # the catalog
 
-    def serving(self, name: str) -> Iterator[NamedKeyspace]:
+    def serving_copies(self, name: str) -> Iterator[NamedKeyspace]:
         """The copy of this name that is active or frozen, if any."""
         return (
-            one for one in self._by_name.get(name, ()) if one.replica.entry.state in (catalog.ACTIVE, catalog.FROZEN)
+            copy for copy in self._by_name.get(name, ()) if copy.replica.entry.state in (catalog.ACTIVE, catalog.FROZEN)
         )
 
-    def replaced(self, name: str, keyspace_id: int) -> NamedKeyspace:
+    def check_replaceable(self, name: str, keyspace_id: int) -> NamedKeyspace:
         """The active copy that a restore replaces. Raises ApiError."""
         old = self.by_id.get(keyspace_id)
         is_active = old is not None and (old.name, old.replica.entry.state) == (name, catalog.ACTIVE)
         require(is_active, f'keyspace "{name}" was frozen, moved, deleted or replaced during the restore')
         return self.by_id[keyspace_id]
 
-    def index(self, keyspace: NamedKeyspace) -> None:
+    def reindex(self, keyspace: NamedKeyspace) -> None:
         """Updates everything that is derived from a keyspace's entry."""
         self._unindex(keyspace)
         entry = keyspace.replica.entry
@@ -328,14 +328,14 @@ class NamedKeyspaces:
         self._by_name[keyspace.name].remove(keyspace)
         if not self._by_name[keyspace.name]:
             del self._by_name[keyspace.name]
-        self.caches.forget(keyspace.store.keyspace.current)
-        self._database.pending[row_of(keyspace.id)] = PURGING
+        self.caches.remove(keyspace.store.mvcc.current)
+        self._database.pending[keyspace_row(keyspace.id)] = PURGING
 
     def _add(self, keyspace: NamedKeyspace) -> None:
         self.by_id[keyspace.id] = keyspace
         self._ids.add(keyspace.id)
         self._by_name.setdefault(keyspace.name, []).append(keyspace)
-        self.index(keyspace)
+        self.reindex(keyspace)
 
     def _unindex(self, keyspace: NamedKeyspace) -> None:
         self._active.pop(keyspace.address, None)

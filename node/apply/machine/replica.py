@@ -30,7 +30,7 @@ from kvorum.pb.operator_pb2 import (
     Users,
 )
 
-IN_ANY_STATE: Final = frozenset(
+ALLOWED_IN_ANY_STATE: Final = frozenset(
     {
         *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
         *(Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE, Op.KEYSPACE_LIST, Op.ACCESS),
@@ -60,18 +60,18 @@ class Replica:
         """The error for clients, unless the keyspace is active."""
         lessor.paused = self.rejection is not None
 
-    def check(self, op: int) -> None:
+    def require_active(self, op: int) -> None:
         """Raises the rejection if the operation requires an active keyspace."""
-        if self.rejection is not None and op not in IN_ANY_STATE:
+        if self.rejection is not None and op not in ALLOWED_IN_ANY_STATE:
             raise ApiError(self.rejection)
 
-    def change(self, body: bytes) -> bytes:
+    def change_entry(self, body: bytes) -> bytes:
         """ChangeRequest to Description."""
         request = ChangeRequest.FromString(body)
         lessor, store = self._lessor, self._store
         ttls = lessor.ttls()
-        unknown = {lease_id for lease_id, ttl_s in ttls.items() if ttl_s == UNKNOWN_TTL}
-        entry = catalog.transition(self.entry, request, store.revision, len(ttls) - len(unknown))
+        unknown_ttl_leases = {lease_id for lease_id, ttl_s in ttls.items() if ttl_s == UNKNOWN_TTL}
+        entry = catalog.transition(self.entry, request, store.revision, len(ttls) - len(unknown_ttl_leases))
         staging.discard(store.database)
         if request.action == ChangeRequest.ABORT:
             for lease_id in ttls:
@@ -80,17 +80,17 @@ class Replica:
                 else:
                     lessor.revoke(lease_id)
         elif request.action in (ChangeRequest.PROMOTE, ChangeRequest.FINISH_IMPORT):
-            for lease_id in unknown:  # the source lacks them too, so their keys would never have expired
+            for lease_id in unknown_ttl_leases:  # the source lacks them too, so their keys would never have expired
                 for key in list(lessor.keys_of(lease_id)):
-                    store.keyspace.make_permanent(key)
+                    store.mvcc.detach_missing_lease(key)
         elif request.action == ChangeRequest.FORCE:
-            self._fail_over(unknown if request.keep_leases else set(ttls), request.bump_revision)
+            self._fail_over(unknown_ttl_leases if request.keep_leases else set(ttls), request.bump_revision)
         if self.entry.state == catalog.IMPORTING != entry.state and request.action != ChangeRequest.DELETE:
-            store.keyspace.revision = request.revision
+            store.mvcc.revision = request.revision
             if request.compact_revision >= 0:  # the file's compaction may be unfinished
                 store.compact_to(request.compact_revision, may_hash=False)
-        self._save(entry)
-        return self._respond(Description())
+        self._save_entry(entry)
+        return self._encode_description(Description())
 
     def replace(self, request: ChangeRequest, old: Replica) -> bytes:
         """Finishes an import as the successor of `old`, which the caller then deletes. Returns a Description."""
@@ -98,16 +98,16 @@ class Replica:
         revision = max(old._store.revision, request.revision) + 2
         require(max(revision, old.entry.epoch + 1) < catalog.MAX_NUMBER, "the revision or epoch is too large")
         request.action = ChangeRequest.FINISH_IMPORT
-        self.change(request.SerializeToString())
-        self._store.keyspace.skip_to(revision)
+        self.change_entry(request.SerializeToString())
+        self._store.mvcc.bump_revision_to(revision)
         self._store.compact_to(revision, may_hash=False)
-        self._save(catalog.successor(self.entry, old.entry))
-        return self._respond(Description())
+        self._save_entry(catalog.successor_entry(self.entry, old.entry))
+        return self._encode_description(Description())
 
     def retire(self, _body: bytes) -> bytes:
         """Retires the keyspace if it has been part of a replication."""
         if self.entry.version and self.entry.state != catalog.IMPORTING:
-            self._save(catalog.retired(self.entry))
+            self._save_entry(catalog.retired_entry(self.entry))
         return b""
 
     def replicate(self, body: bytes) -> bytes:
@@ -116,27 +116,27 @@ class Replica:
         catalog.check_version(self.entry, request.id, request.version)
         require(self.entry.state in (catalog.REPLICA, catalog.IMPORTING), "the keyspace is not a replica")
         if not request.total_bytes:
-            self._apply(request.data)
+            self._apply_changes(request.data)
         elif (data := staging.assemble(self._store.database, request)) is not None:
-            self._apply(data)
+            self._apply_changes(data)
             staging.discard(self._store.database)
-        return self._respond(Description())
+        return self._encode_description(Description())
 
     def describe(self, body: bytes, response: Description) -> bytes:
         """Completes `response` for a DescribeRequest."""
         request = DescribeRequest.FromString(body)
         lessor, store = self._lessor, self._store
-        response.keys = len(store.keyspace.current.index)
-        response.lease_count, response.leased_keys = len(lessor), lessor.attached
+        response.keys = len(store.mvcc.current.index)
+        response.lease_count, response.leased_keys = len(lessor), lessor.attached_keys
         response.alarms.extend([*self._alarms.active(), *self._alarms.inherited()])
         if request.users:
             response.users.CopyFrom(self._users.export())
         if request.leases:
             for lease_id, ttl_s in sorted(lessor.ttls().items()):
                 response.leases.add(ID=lease_id, TTL=ttl_s)
-        return self._respond(response)
+        return self._encode_description(response)
 
-    def _apply(self, data: bytes) -> None:
+    def _apply_changes(self, data: bytes) -> None:
         store = self._store
         try:
             changes = Changes.FromString(data)
@@ -146,10 +146,10 @@ class Replica:
         is_import = self.entry.state == catalog.IMPORTING
         rows = self._plan_import(changes) if is_import else []
         require(is_import or not (self.entry.name and changes.rows), "the keyspace is not importing")
-        revisions = plan_replay(store.keyspace, changes.events)
+        revisions = plan_replay(store.mvcc, changes.events)
         if (revisions or rows) and self._alarms.any_active:
             grows = is_import or any(value is not None for writes in revisions for _, value, _ in writes)
-            if (status := self._alarms.refusal(grows)) is not None:
+            if (status := self._alarms.rejection(grows)) is not None:
                 raise ApiError(status)
         if changes.compact_revision > store.revision + len(revisions):
             raise ApiError(errors.FUTURE_REV)
@@ -157,11 +157,11 @@ class Replica:
             require(
                 is_import or self.entry.attempt.phase in catalog.IN_PROGRESS, "leases are copied only during a cutover"
             )
-            require(all(one.ID and 0 < one.TTL <= MAX_TTL_S for one in changes.leases), "a lease is invalid")
+            require(all(lease.ID and 0 < lease.TTL <= MAX_TTL_S for lease in changes.leases), "a lease is invalid")
 
         store.replay(revisions)
         for row in rows:
-            add_row(store.keyspace, *row)
+            add_row(store.mvcc, *row)
         if changes.HasField("compact_revision") and changes.compact_revision > store.compacted_revision:
             store.compact_to(changes.compact_revision)
         for lease in changes.leases:
@@ -175,7 +175,7 @@ class Replica:
                 entry.imported_row = rows[-1][0]
             if changes.HasField("progress"):
                 entry.progress.CopyFrom(changes.progress)
-            self._save(entry)
+            self._save_entry(entry)
 
     def _plan_import(self, changes: Changes) -> list[tuple[bytes, bytes, int, KeyValue]]:
         require(not changes.events and not changes.HasField("compact_revision"), "an import takes only rows")
@@ -183,7 +183,7 @@ class Replica:
         if changes.rows and changes.after_row != last:
             raise ApiError(errors.OUT_OF_SEQUENCE)
         rows = []
-        size_bytes = self._store.keyspace.history_bytes
+        size_bytes = self._store.mvcc.history_bytes
         for message in changes.rows:
             row, kv = message.key, message.value
             require(row[:MARK_BYTES] > last, "the rows of the file are not in order")
@@ -204,10 +204,10 @@ class Replica:
         store.delete_keys(sorted(key for lease_id in lease_ids for key in lessor.keys_of(lease_id)))
         for lease_id in filter(lessor.exists, lease_ids):
             lessor.revoke(lease_id)
-        store.keyspace.skip_to(max(revision, store.revision + 1))
+        store.mvcc.bump_revision_to(max(revision, store.revision + 1))
         store.compact_to(store.revision)
 
-    def _save(self, entry: CatalogEntry) -> None:
+    def _save_entry(self, entry: CatalogEntry) -> None:
         self.entry = entry
         self._store.database.pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
         self.rejection = REJECTIONS.get(entry.state)
@@ -216,7 +216,7 @@ class Replica:
         elif self._lessor.paused:
             self._lessor.resume()
 
-    def _respond(self, response: Description) -> bytes:
+    def _encode_description(self, response: Description) -> bytes:
         response.entry.CopyFrom(self.entry)
         response.compact_revision = self._store.compacted_revision
         response.users.revision, response.users.enabled = self._users.revision, self._users.enabled

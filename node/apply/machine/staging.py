@@ -29,13 +29,13 @@ def assemble(database: Database, request: ReplicateRequest) -> bytes | None:
     require(data and end <= request.total_bytes, "the chunk is empty or exceeds the total size")
     count = 0
     if request.offset:
-        *expected, count = _state(database)
+        *expected, count = _read_state(database)
         if expected != [request.checksum, request.total_bytes, request.offset]:
             raise ApiError(errors.OUT_OF_SEQUENCE)
     if end == request.total_bytes:
-        whole = b"".join([*(_chunk(database, number) for number in range(count)), data])
-        require(crc32(whole) == request.checksum, "the chunks do not match their checksum")
-        return whole
+        assembled = b"".join([*(_read_chunk(database, number) for number in range(count)), data])
+        require(crc32(assembled) == request.checksum, "the chunks do not match their checksum")
+        return assembled
     if not request.offset:
         discard(database)
     database.pending[TABLE + count.to_bytes(4)] = data
@@ -45,16 +45,16 @@ def assemble(database: Database, request: ReplicateRequest) -> bytes | None:
 
 def discard(database: Database) -> None:
     """Deletes the stored chunks."""
-    if count := _state(database)[3]:
+    if count := _read_state(database)[3]:
         database.pending.update(dict.fromkeys([TABLE, *(TABLE + number.to_bytes(4) for number in range(count))]))
 
 
-def _state(database: Database) -> tuple[int, ...]:
+def _read_state(database: Database) -> tuple[int, ...]:
     return _STATE.unpack(database.get(TABLE) or bytes(_STATE.size))
 
 
-def _chunk(database: Database, number: int) -> bytes:
+def _read_chunk(database: Database, number: int) -> bytes:
     row = TABLE + number.to_bytes(4)
     if (chunk := database.get(row)) is None:
-        raise database.missing(row)
+        raise database.missing_row_error(row)
     return chunk

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.alarms import Alarms
-from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.keyspace_machine import Handler, Handlers, KeyspaceMachine
@@ -25,16 +25,16 @@ from kvorum.node.capabilities import V2_STATES, VALUE_POINTERS, Capability, rele
 from kvorum.node.check import has_put
 from kvorum.node.links.frames import ENTRY_HEADER, HEADER_BYTES, Process
 from kvorum.node.links.requests import (
+    ACCESS_SEQUENCE,
     AUTHENTICATED,
     IN_KEYSPACE,
+    INTERNAL_USER,
     MORE,
-    OWN,
     RECORD,
     REPLY,
-    USERS_SEQUENCE,
     Batch,
     Op,
-    batches,
+    iter_batches,
 )
 from kvorum.node.links.stats import Histogram, histogram
 from kvorum.node.membership import Membership
@@ -78,15 +78,15 @@ class BrokenInvariant(Exception):
 class CompactionWaiters(Protocol):
     """Holds the responses to physical compactions until their rows are deleted (C7)."""
 
-    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
+    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         """Sends `reply` to request `sequence` of `origin` when the current compaction finishes."""
 
 
 class StateMachine(KeyspaceMachine):
     """The replicated state (the default keyspace, members and named keyspaces), modified only by `step`.
 
-    `load` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two steps,
-    even within an entry.
+    `load_frame` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two
+    steps, even within an entry.
     """
 
     def __init__(
@@ -99,51 +99,50 @@ class StateMachine(KeyspaceMachine):
         membership: Membership,
         alarms: Alarms,
         users: AuthStore,
-        physical: CompactionWaiters,
-        logged_in: Callable[[str, bytes], None] = lambda _token, _user: None,
-        apart: Callable[[int, Handler], Handler] = lambda _op, handler: handler,
+        compaction_waiters: CompactionWaiters,
+        on_login: Callable[[str, bytes], None] = lambda _token, _user: None,
+        timed: Callable[[int, Handler], Handler] = lambda _op, handler: handler,
         fronts: Iterable[int] = (),
-        guard: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         may_grow: Callable[[TxnRequest], bool] = has_put,
     ) -> None:
-        """`logged_in` receives each new token's key and its packed user. `apart` can wrap all handlers except put's to
-        time them. `fronts` are notified when `access` changes. `guard` (permissions) and `may_grow` (NOSPACE) can be
-        replaced to replay etcd's WAL."""
+        """`on_login` receives each new token's key and its packed user. `timed` can wrap all handlers except put's to
+        time them. `fronts` are notified when `access` changes. `authorizer` (permissions) and `may_grow` (NOSPACE) can
+        be replaced to replay etcd's WAL."""
         super().__init__(self, store, lessor, alarms, users)
         self.membership = membership
         membership.store_format = store.database.format
-        if guard is not None:
-            self.guard = guard
+        if authorizer is not None:
+            self.authorizer = authorizer
         self._may_grow = may_grow
         self.applied_index = store.cursor.index
         self.applied_term = store.cursor.term
         self.replies: Replies = {}
-        self.requests = 0
+        self.executed_requests = 0
         """Requests executed since the process started."""
-        self.failed: dict[int, int] = {}
+        self.failures_by_op: dict[int, int] = {}
         """Failed requests by op; the consumer clears it."""
-        self.granted = 0
+        self.leases_granted = 0
         self.granted_ttl_s: Histogram = histogram("etcd_debugging_lease_ttl_total")
-        self.revoked = 0
-        """Count of revoked leases."""
+        self.leases_revoked = 0
         self.txns = 0
         self._requests_done = 0  # of the entry after applied_index
-        self._resume_at = store.cursor.requests_done
+        self._requests_to_skip = store.cursor.requests_done
         self._frame: Iterator[None] | None = None
-        self._mine = (member_id, incarnation)
-        self._physical = physical
-        self.logged_in = logged_in
-        self.apart = apart
+        self._own_generation = (member_id, incarnation)
+        self._compaction_waiters = compaction_waiters
+        self.on_login = on_login
+        self.timed = timed
         self._fronts = tuple(fronts)
         self.named = NamedKeyspaces(self, self)
         self.v2: V2Machine | None = None
-        """None until the store has v2 data or a client asks for some."""
+        """None until the store has v2 data or a client requests some."""
         if store.database.format >= V2_FORMAT:
             self.load_v2()
         self._handlers = self._make_handlers(
             {
                 Op.PUBLISH: self._publish,
-                Op.CLUSTER_VERSION: self._cluster_version,
+                Op.CLUSTER_VERSION: self._set_cluster_version,
                 Op.DOWNGRADE: self._downgrade,
                 Op.RETIRE_ALL: self._retire_all,
                 Op.KEYSPACE_CREATE: self.named.create,
@@ -154,7 +153,7 @@ class StateMachine(KeyspaceMachine):
             }
         )
         self._change_handlers: Handlers = {
-            op: apart(op, partial(self._change_members, op))
+            op: timed(op, partial(self._change_members, op))
             for op in (Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE)
         }
 
@@ -164,14 +163,14 @@ class StateMachine(KeyspaceMachine):
         return Cursor(self.applied_index, self._requests_done, self.applied_term)
 
     @property
-    def busy(self) -> bool:
+    def has_frame(self) -> bool:
         """Whether the loaded frame still has unapplied requests."""
         return self._frame is not None
 
-    def load(self, frame: bytes) -> None:
+    def load_frame(self, frame: bytes) -> None:
         """Loads the next frame of entries for `step`."""
         assert self._frame is None, "the frame before is not executed"
-        self._frame = self._execute(frame)
+        self._frame = self._execute_frame(frame)
 
     def step(self) -> bool:
         """Applies a slice of the frame; returns True after the last one.
@@ -185,98 +184,100 @@ class StateMachine(KeyspaceMachine):
         self._add_rows(self.lessor.drain_rows())
         return done
 
-    def _execute(self, frame: bytes) -> Iterator[None]:
+    def _execute_frame(self, frame: bytes) -> Iterator[None]:
         """Applies the entries of a frame, yielding between slices."""
-        spent = 0
-        at = HEADER_BYTES
-        while at < len(frame):
-            index, term, type_, length = ENTRY_HEADER.unpack_from(frame, at)
-            at += ENTRY_HEADER.size
+        slice_cost = 0
+        offset = HEADER_BYTES
+        while offset < len(frame):
+            index, term, type_, length = ENTRY_HEADER.unpack_from(frame, offset)
+            offset += ENTRY_HEADER.size
             assert index == self.applied_index + 1, f"entry {index} came after {self.applied_index}"
             if type_ == NORMAL:
-                for batch in batches(frame, at, at + length):
-                    spent = yield from self._execute_batch(frame, index, batch, self._handlers, spent)
+                for batch in iter_batches(frame, offset, offset + length):
+                    slice_cost = yield from self._execute_batch(frame, index, batch, self._handlers, slice_cost)
             elif type_ == EntryType.FOUNDING:
-                self._add_rows(self.membership.found(frame[at : at + length]))
+                self._add_rows(self.membership.found(frame[offset : offset + length]))
             else:  # Raft's internal changes, such as leaving a joint configuration, have no context
                 try:
-                    change = decode_change(frame[at : at + length])
+                    change = decode_change(frame[offset : offset + length])
                 except ValueError as error:
                     raise BrokenInvariant(f"entry {index}: {error}") from error
-                assert not self._resume_at, "raft was told of members that had changed within an entry"
-                for batch in batches(change.context):
-                    spent = yield from self._execute_batch(change.context, index, batch, self._change_handlers, spent)
-            at += length
-            assert not self._resume_at, f"entry {index} has fewer requests than were executed of it before"
+                assert not self._requests_to_skip, "raft was told of members that had changed within an entry"
+                for batch in iter_batches(change.context):
+                    slice_cost = yield from self._execute_batch(
+                        change.context, index, batch, self._change_handlers, slice_cost
+                    )
+            offset += length
+            assert not self._requests_to_skip, f"entry {index} has fewer requests than were executed of it before"
             self.applied_index = index
             self.applied_term = term
             self._requests_done = 0
 
     def _execute_batch(
-        self, data: bytes, index: int, batch: Batch, handlers: Handlers, spent: int
+        self, data: bytes, index: int, batch: Batch, handlers: Handlers, slice_cost: int
     ) -> Generator[None, None, int]:
         """Applies one batch, yielding between slices. Takes and returns the cost of the current slice so far."""
-        mine = (batch.member, batch.incarnation) == self._mine
-        replies = self.replies.setdefault(batch.origin, []) if mine else []
+        is_ours = (batch.member, batch.incarnation) == self._own_generation
+        replies = self.replies.setdefault(batch.origin, []) if is_ours else []
         unpack = RECORD.unpack_from
         pack_reply = REPLY.pack
         record_bytes = RECORD.size
         sequence = batch.first_sequence
-        begun = sequence - self._requests_done  # the sequence minus the request's position in the entry
-        at = batch.records_at
-        execute = self._checked()
-        is_own = OWN if batch.origin == APPLY else b""
-        while at < batch.end:
-            length, op, flags, user_bytes = unpack(data, at)
-            at += record_bytes
-            if self._resume_at:  # applied and committed before this process started
-                self._resume_at -= 1
-                at += length
+        entry_first_sequence = sequence - self._requests_done  # the sequence minus the request's position in the entry
+        offset = batch.records_at
+        checked = self._checking_wrapper()
+        internal_caller = INTERNAL_USER if batch.origin == APPLY else b""
+        while offset < batch.end:
+            length, op, flags, user_bytes = unpack(data, offset)
+            offset += record_bytes
+            if self._requests_to_skip:  # applied and committed before this process started
+                self._requests_to_skip -= 1
+                offset += length
                 sequence += 1
                 continue
-            if spent > SLICE_BYTES:
-                spent = 0
-                self._requests_done = sequence - begun
+            if slice_cost > SLICE_BYTES:
+                slice_cost = 0
+                self._requests_done = sequence - entry_first_sequence
                 yield
-                replies = self.replies.setdefault(batch.origin, []) if mine else []
-            spent += length + REQUEST_BYTES
-            asked_by = data[at : at + user_bytes] if user_bytes else b""
-            body = data[at + user_bytes : at + length]
-            at += length
+                replies = self.replies.setdefault(batch.origin, []) if is_ours else []
+            slice_cost += length + REQUEST_BYTES
+            caller = data[offset : offset + user_bytes] if user_bytes else b""
+            body = data[offset + user_bytes : offset + length]
+            offset += length
             try:
                 if flags <= AUTHENTICATED:
                     handler = handlers[op]
-                    reply = handler(body) if execute is None else execute(is_own or asked_by, op, body, handler)
+                    reply = handler(body) if checked is None else checked(internal_caller or caller, op, body, handler)
                 else:
                     assert flags & ~AUTHENTICATED == IN_KEYSPACE, (
                         f"a record has flags {flags}, which this release does not know"
                     )
-                    reply = self.named.execute(asked_by, op, body)
+                    reply = self.named.execute(caller, op, body)
             except ApiError as error:
-                self.failed[op] = self.failed.get(op, 0) + 1
+                self.failures_by_op[op] = self.failures_by_op.get(op, 0) + 1
                 code, text = error.status
                 message = text.encode()
                 replies.append(pack_reply(sequence, len(message), code) + message)
             except Exception as error:
-                place = f"entry {index}, request {sequence - begun} (op {op}, {length} bytes)"
-                raise BrokenInvariant(f"{place}: {error!r}") from error
+                location = f"entry {index}, request {sequence - entry_first_sequence} (op {op}, {length} bytes)"
+                raise BrokenInvariant(f"{location}: {error!r}") from error
             else:
-                if op == COMPACT and mine and CompactionRequest.FromString(body).physical:
+                if op == COMPACT and is_ours and CompactionRequest.FromString(body).physical:
                     if flags & IN_KEYSPACE:
-                        self.named.find(asked_by, op).compaction_waiters.append((batch.origin, sequence, reply))
+                        self.named.find(caller, op).compaction_waiters.append((batch.origin, sequence, reply))
                     else:
-                        self._physical.wait(batch.origin, sequence, reply)
-                elif mine:
+                        self._compaction_waiters.add_waiter(batch.origin, sequence, reply)
+                elif is_ours:
                     replies.append(pack_reply(sequence, len(reply), 0) + reply)
                 if op in HAS_FOLLOW_UP:
                     if op in CHANGES_CHECKS:
-                        execute = self._checked()
+                        checked = self._checking_wrapper()
                     else:
-                        spent += self.load_v2().cost_bytes
+                        slice_cost += self.load_v2().cost_bytes
             sequence += 1
-            self.requests += 1
-        self._requests_done = sequence - begun
-        return spent
+            self.executed_requests += 1
+        self._requests_done = sequence - entry_first_sequence
+        return slice_cost
 
     def commit(self) -> None:
         """Writes all keyspaces and the cursor atomically. Raises the database's error; nothing is lost then."""
@@ -284,18 +285,16 @@ class StateMachine(KeyspaceMachine):
         self.store.commit(self.cursor)
         self.named.after_commit()
 
-    def need_format(self, number: int) -> None:
-        """See Cluster."""
+    def require_format(self, number: int) -> None:
         database = self.store.database
         if database.format < POINTERS_FORMAT <= number:
             self.store.migration.begin(has_keys=self.store.revision > 1)
-        database.need_format(number)
+        database.require_format(number)
         self.membership.note_store_format(database.format)
 
     def notify_fronts(self, notice: bytes) -> None:
-        """See Cluster."""
         for front in self._fronts:
-            self.replies.setdefault(front, []).append(REPLY.pack(USERS_SEQUENCE, len(notice), MORE) + notice)
+            self.replies.setdefault(front, []).append(REPLY.pack(ACCESS_SEQUENCE, len(notice), MORE) + notice)
 
     def load_v2(self) -> V2Machine:
         """Sets and returns `v2`."""
@@ -308,33 +307,33 @@ class StateMachine(KeyspaceMachine):
     def v2_summary(self) -> V2Summary:
         """For the tools that must not leave v2 data behind unnoticed."""
         summary = V2Summary() if self.v2 is None else self.v2.summary()
-        summary.all_members_stop = self._all_published(V2_STATES)
+        summary.all_members_stop = self._all_members_support(V2_STATES)
         return summary
 
     def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:
-        self.need_format(V2_FORMAT)
+        self.require_format(V2_FORMAT)
         return self.load_v2().write(body, self.applied_index + 1, may_overwrite)
 
     def _retire_all(self, body: bytes) -> bytes:
         self.named.retire_all()
-        return self._replication(self.replica.retire, body)
+        return self._execute_replication(self.replica.retire, body)
 
     def _publish(self, body: bytes) -> bytes:
         self._add_rows(self.membership.publish(body))
-        self._raise_format()
+        self._raise_format_if_supported()
         return b""
 
-    def _raise_format(self) -> None:
+    def _raise_format_if_supported(self) -> None:
         """Members send each other their files, so the format rises only when every member has published support."""
-        if self._all_published(VALUE_POINTERS):
-            self.need_format(POINTERS_FORMAT)
+        if self._all_members_support(VALUE_POINTERS):
+            self.require_format(POINTERS_FORMAT)
 
-    def _all_published(self, capability: Capability) -> bool:
+    def _all_members_support(self, capability: Capability) -> bool:
         membership = self.membership
         releases = [release_of(membership.version_of(member.ID)) for member in membership.members()]
         return bool(releases) and all(release and capability.name in release.capabilities for release in releases)
 
-    def _cluster_version(self, body: bytes) -> bytes:
+    def _set_cluster_version(self, body: bytes) -> bytes:
         self._add_rows(self.membership.set_cluster_version(body))
         return b""
 
@@ -350,7 +349,7 @@ class StateMachine(KeyspaceMachine):
         if status is not None:
             raise ApiError(status)
         self._add_rows(self.membership.execute(op, change))
-        self._raise_format()
+        self._raise_format_if_supported()
         members = self.membership.members()
         if op == Op.MEMBER_ADD:
             reply = MemberAddResponse(member=self.membership.get(change.ID), members=members).SerializeToString()

@@ -21,7 +21,7 @@ class AutoCompactor(Protocol):
     def tick(self, now_s: float, revision: int) -> int | None:
         """The revision to compact to now, or None. May be called at any frequency."""
 
-    def done(self, now_s: float, revision: int) -> None:
+    def on_compacted(self, now_s: float, revision: int) -> None:
         """Records a committed compaction. A failed one is returned again by a later tick."""
 
 
@@ -30,26 +30,24 @@ class PeriodicCompactor:
 
     def __init__(self, period_s: float, now_s: float) -> None:
         self._interval_s = min(period_s, HOUR_S)
-        self._sample_s = self._interval_s / SAMPLES_PER_INTERVAL
-        self._samples: deque[int] = deque(maxlen=max(1, round(period_s / self._sample_s)))
+        self._sample_interval_s = self._interval_s / SAMPLES_PER_INTERVAL
+        self._samples: deque[int] = deque(maxlen=max(1, round(period_s / self._sample_interval_s)))
         self._next_sample_at = now_s
         self._due_at = now_s + period_s
-        self._last = 0
+        self._last_compacted = 0
 
     def tick(self, now_s: float, revision: int) -> int | None:
-        """See AutoCompactor."""
         if now_s < self._next_sample_at:
             return None
-        self._next_sample_at = now_s + self._sample_s
+        self._next_sample_at = now_s + self._sample_interval_s
         target = self._samples[0] if self._samples else 0
         self._samples.append(revision)
-        if now_s < self._due_at or target <= self._last:
+        if now_s < self._due_at or target <= self._last_compacted:
             return None
         return target
 
-    def done(self, now_s: float, revision: int) -> None:
-        """See AutoCompactor."""
-        self._last = revision
+    def on_compacted(self, now_s: float, revision: int) -> None:
+        self._last_compacted = revision
         self._due_at = now_s + self._interval_s
 
 
@@ -59,22 +57,20 @@ class RevisionCompactor:
     def __init__(self, retention: int, now_s: float) -> None:
         self._retention = retention
         self._due_at = now_s + REVISION_INTERVAL_S
-        self._last = 0
+        self._last_compacted = 0
 
     def tick(self, now_s: float, revision: int) -> int | None:
-        """See AutoCompactor."""
         if now_s < self._due_at:
             return None
         self._due_at = now_s + REVISION_INTERVAL_S
         target = revision - self._retention
-        return target if target > self._last else None
+        return target if target > self._last_compacted else None
 
-    def done(self, now_s: float, revision: int) -> None:
-        """See AutoCompactor."""
-        self._last = revision
+    def on_compacted(self, now_s: float, revision: int) -> None:
+        self._last_compacted = revision
 
 
-def of_settings(settings: config.AutoCompaction, now_s: float) -> AutoCompactor | None:
+def compactor_from_settings(settings: config.AutoCompaction, now_s: float) -> AutoCompactor | None:
     """The configured compactor, or None if auto-compaction is disabled (C14)."""
     if not settings.enabled:
         return None

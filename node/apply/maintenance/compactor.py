@@ -8,14 +8,14 @@ from typing import Final
 
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage, is_database_error
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption, is_database_error
 from kvorum.node.apply.outbox import Outbox
 from kvorum.telemetry.log import Logger
 
 MAX_ROWS: Final = 100
 """Rows per slice: 1 to 2 ms at about 12 us each."""
 
-SLOW_S: Final = 0.004
+SLOW_SLICE_S: Final = 0.004
 """A slower slice (1 MiB values, a slow disk) halves the size of the next."""
 
 RETRY_S: Final = 1.0
@@ -32,7 +32,7 @@ class Compactor:
         self,
         compaction: Compaction,
         outbox: Outbox,
-        figures: ApplyMetrics,
+        metrics: ApplyMetrics,
         now: Callable[[], float],
         logger: Logger,
         *,
@@ -41,75 +41,75 @@ class Compactor:
     ) -> None:
         self._compaction = compaction
         self._outbox = outbox
-        self._metrics = figures
+        self._metrics = metrics
         self._now = now
         self._logger = logger
         self._batch_limit = batch_limit
         self._sleep_interval_s = sleep_interval_s
         self._max_rows = self._rows = min(batch_limit, MAX_ROWS)
-        self._waiting: deque[tuple[int, int, int, bytes]] = deque()
-        self._began_at: float | None = None  # start of the current compaction
+        self._waiters: deque[tuple[int, int, int, bytes]] = deque()
+        self._started_at: float | None = None  # start of the current compaction
         self._next_at = 0.0
         self._damage: ReadFailed | None = None
 
     @property
     def due_at(self) -> float | None:
-        """When `run` has something to do; None without a compaction."""
-        return None if self._compaction.idle or self._damage else self._next_at
+        """When `run_slice` has something to do; None without a compaction."""
+        return None if self._compaction.is_idle or self._damage else self._next_at
 
-    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
+    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         """See CompactionWaiters. An empty partial reply notifies the front that the request was applied."""
-        self._outbox.part(origin, sequence, b"")
-        self._waiting.append((self._compaction.compacted_revision, origin, sequence, reply))
+        self._outbox.partial_reply(origin, sequence, b"")
+        self._waiters.append((self._compaction.compacted_revision, origin, sequence, reply))
 
-    def run(self) -> None:
+    def run_slice(self) -> None:
         """A slice of the compaction in progress, if it is time.
 
         Damage in the history suspends compaction, so that the live keys stay readable. Raises the database's error if
         damage blocks writes.
         """
         if self._damage is not None:
-            self._fail_waiting(self._damage)
+            self._fail_waiters(self._damage)
             return
         compaction = self._compaction
         started = self._now()
-        if compaction.idle or started < self._next_at:
+        if compaction.is_idle or started < self._next_at:
             return
-        if self._began_at is None:
-            self._began_at = started
+        if self._started_at is None:
+            self._started_at = started
         rows = self._rows
         finished_before = compaction.finished_revision
         try:
             compaction.step(rows)
         except Exception as error:
-            if isinstance(error, ReadFailed) and is_damage(error):
+            if isinstance(error, ReadFailed) and is_corruption(error):
                 self._damage = error
-                self._fail_waiting(error)
+                self._fail_waiters(error)
                 return
-            if not is_database_error(error) or is_damage(error):
+            if not is_database_error(error) or is_corruption(error):
                 raise
             self._logger.error("cannot compact the database, trying again", error=str(error))
             self._next_at = started + RETRY_S
             return
-        ended = self._now()
-        took_s = ended - started
+        finished_at = self._now()
+        took_s = finished_at - started
         self._metrics.compaction_slice_ms.observe(took_s * 1000)
-        self._next_at = ended + self._sleep_interval_s * rows / self._batch_limit
-        self._rows = max(1, rows // 2) if took_s > SLOW_S else min(self._max_rows, rows * 2)
+        self._next_at = finished_at + self._sleep_interval_s * rows / self._batch_limit
+        self._rows = max(1, rows // 2) if took_s > SLOW_SLICE_S else min(self._max_rows, rows * 2)
         if compaction.finished_revision != finished_before:
-            self._metrics.on_compacted(ended - self._began_at)
-            self._began_at = None if compaction.idle else ended
+            self._metrics.on_compacted(finished_at - self._started_at)
+            self._started_at = None if compaction.is_idle else finished_at
             self._logger.info("finished scheduled compaction", compact_revision=compaction.finished_revision)
-            while self._waiting and self._waiting[0][0] <= compaction.finished_revision:
-                _, front, sequence, reply = self._waiting.popleft()
+            while self._waiters and self._waiters[0][0] <= compaction.finished_revision:
+                _, front, sequence, reply = self._waiters.popleft()
                 self._outbox.reply(front, sequence, reply)
 
     def abandon(self) -> None:
         """The keyspace is deleted, which completes its compactions."""
-        for _, front, sequence, reply in self._waiting:
+        for _, front, sequence, reply in self._waiters:
             self._outbox.reply(front, sequence, reply)
 
-    def _fail_waiting(self, error: ReadFailed) -> None:
-        while self._waiting:
-            _, front, sequence, _ = self._waiting.popleft()
+    def _fail_waiters(self, error: ReadFailed) -> None:
+        while self._waiters:
+            _, front, sequence, _ = self._waiters.popleft()
             self._outbox.fail(front, sequence, *error.status)

@@ -12,7 +12,7 @@ from typing import Final
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.maintenance.auto_compaction import AutoCompactor
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
-from kvorum.node.links.requests import OWN, REPLY, URGENT, Op, pack_batch, pack_record
+from kvorum.node.links.requests import INTERNAL_USER, REPLY, URGENT, Op, pack_batch, pack_record
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmType,
@@ -54,77 +54,81 @@ class InternalProposals:
         self._timeout_s = timeout_s
         self._revoke_flags = URGENT if prioritises_revokes else 0
         self._next_sequence = FIRST_SEQUENCE
-        self._alarms: dict[tuple[bytes, int], tuple[int, float]] = {}  # (address, member) -> (sequence, deadline)
-        self._compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
-        self._sweep = (0, -inf)  # sequence, deadline
+        self._pending_alarms: dict[
+            tuple[bytes, int], tuple[int, float]
+        ] = {}  # (address, member) -> (sequence, deadline)
+        self._pending_compactions: dict[int, tuple[int, float]] = {}  # sequence -> (revision, deadline)
+        self._pending_sweep = (0, -inf)  # sequence, deadline
 
-    def expire(self, lessor: Lessor, now: float, address: bytes = b"") -> int:
+    def expire_leases(self, lessor: Lessor, now: float, address: bytes = b"") -> int:
         """Proposes a keyspace's revocations and checkpoints that are due. Returns the number of revocations."""
-        if expired := lessor.expired(now):
-            self.revoke(expired, address)
+        if expired := lessor.take_expired(now):
+            self.revoke_leases(expired, address)
         if checkpoints := lessor.checkpoints(now):
-            self.checkpoint(checkpoints, address)
+            self.checkpoint_leases(checkpoints, address)
         return len(expired)
 
-    def revoke(self, lease_ids: Iterable[int], address: bytes = b"") -> None:
+    def revoke_leases(self, lease_ids: Iterable[int], address: bytes = b"") -> None:
         """Proposes the revokes of expired leases as one batch. The lessor retries if it is lost (L31)."""
         bodies = [LeaseRevokeRequest(ID=lease_id).SerializeToString() for lease_id in lease_ids]
         self._propose(Op.LEASE_REVOKE, *bodies, flags=self._revoke_flags, address=address)
 
-    def checkpoint(self, leases: Iterable[tuple[int, int]], address: bytes = b"") -> None:
+    def checkpoint_leases(self, leases: Iterable[tuple[int, int]], address: bytes = b"") -> None:
         """Proposes lease checkpoints. The lessor retries if necessary."""
-        found = [LeaseCheckpoint(ID=lease_id, remaining_TTL=left_s) for lease_id, left_s in leases]
+        checkpoints = [LeaseCheckpoint(ID=lease_id, remaining_TTL=remaining_s) for lease_id, remaining_s in leases]
         self._propose(
-            Op.LEASE_CHECKPOINT, LeaseCheckpointRequest(checkpoints=found).SerializeToString(), address=address
+            Op.LEASE_CHECKPOINT, LeaseCheckpointRequest(checkpoints=checkpoints).SerializeToString(), address=address
         )
 
     def raise_no_space(self, reason: str, now: float, *, address: bytes = b"", member_id: int | None = None) -> None:
         """Proposes the NOSPACE alarm, by default for this member, unless such a proposal is already in flight."""
         key = (address, self._member_id if member_id is None else member_id)
-        self._alarms = {key: sent for key, sent in self._alarms.items() if now < sent[1]}
-        if key in self._alarms:
+        self._pending_alarms = {key: sent for key, sent in self._pending_alarms.items() if now < sent[1]}
+        if key in self._pending_alarms:
             return
         self._logger.warn("raising the NOSPACE alarm", reason=reason)
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=key[1], alarm=AlarmType.NOSPACE)
-        self._alarms[key] = (
+        self._pending_alarms[key] = (
             self._propose(Op.ALARM, request.SerializeToString(), address=address),
             now + self._timeout_s,
         )
 
     def sweep_v2(self, body: bytes, now: float) -> None:
         """Proposes a sweep of the v2 tree, unless one is in flight."""
-        if now >= self._sweep[1]:
-            self._sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
+        if now >= self._pending_sweep[1]:
+            self._pending_sweep = (self._propose(Op.V2_WRITE, body), now + min(self._timeout_s, SWEEP_TIMEOUT_S))
 
     def compact_keyspace(self, address: bytes, revision: int) -> None:
         """Proposes a named keyspace's auto-compaction."""
         self._propose(Op.COMPACT, CompactionRequest(revision=revision).SerializeToString(), address=address)
 
-    def compact(self, revision: int, now: float, *, leads: bool) -> None:
+    def tick_auto_compaction(self, revision: int, now: float, *, is_leader: bool) -> None:
         """Ticks auto-compaction, at any frequency. Every member keeps the schedule; the leader proposes (C12)."""
         if self._auto_compaction is None:
             return
-        self._compactions = {sequence: asked for sequence, asked in self._compactions.items() if now < asked[1]}
+        self._pending_compactions = {
+            sequence: pending for sequence, pending in self._pending_compactions.items() if now < pending[1]
+        }
         target = self._auto_compaction.tick(now, revision)
-        if target is not None and leads:
+        if target is not None and is_leader:
             self._logger.info("starting auto compaction", revision=target)
             body = CompactionRequest(revision=target).SerializeToString()
-            self._compactions[self._propose(Op.COMPACT, body)] = (target, now + self._timeout_s)
+            self._pending_compactions[self._propose(Op.COMPACT, body)] = (target, now + self._timeout_s)
 
     def on_replies(self, packed: Iterable[bytes], now: float) -> None:
         """Handles responses from apply itself, or rejections from raft when the WAL's disk is full."""
         for reply in packed:
             sequence, _, code = REPLY.unpack_from(reply)
-            if sequence == self._sweep[0] and not code:  # after a rejection, the timeout paces the retries
-                self._sweep = (0, -inf)
-            if self._alarms:
-                self._alarms = {key: sent for key, sent in self._alarms.items() if sent[0] != sequence}
-            asked = self._compactions.pop(sequence, None)
-            if asked is None or self._auto_compaction is None:
+            if sequence == self._pending_sweep[0] and not code:  # after a rejection, the timeout paces the retries
+                self._pending_sweep = (0, -inf)
+            if self._pending_alarms:
+                self._pending_alarms = {key: sent for key, sent in self._pending_alarms.items() if sent[0] != sequence}
+            pending = self._pending_compactions.pop(sequence, None)
+            if pending is None or self._auto_compaction is None:
                 continue
-            revision = asked[0]
+            revision = pending[0]
             if code == 0:
-                self._auto_compaction.done(now, revision)
+                self._auto_compaction.on_compacted(now, revision)
                 self._logger.info("completed auto compaction", revision=revision)
             else:
                 text = reply[REPLY.size :].decode()
@@ -133,7 +137,7 @@ class InternalProposals:
     def _propose(self, op: Op, *bodies: bytes, flags: int = 0, address: bytes = b"") -> int:
         sequence = self._next_sequence
         self._next_sequence += len(bodies)
-        records = [pack_record(op, body, OWN if address else b"", address) for body in bodies]
+        records = [pack_record(op, body, INTERNAL_USER if address else b"", address) for body in bodies]
         batch = pack_batch(Process.APPLY, self._member_id, self._incarnation, sequence, records, flags)
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
         return sequence
@@ -141,8 +145,8 @@ class InternalProposals:
 
 def split_replies(data: bytes) -> Iterator[bytes]:
     """The packed replies of a frame, one by one."""
-    at = HEADER_BYTES
-    while at < len(data):
-        end = at + REPLY.size + REPLY.unpack_from(data, at)[1]
-        yield data[at:end]
-        at = end
+    offset = HEADER_BYTES
+    while offset < len(data):
+        end = offset + REPLY.size + REPLY.unpack_from(data, offset)[1]
+        yield data[offset:end]
+        offset = end

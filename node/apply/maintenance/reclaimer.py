@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
-from kvorum.node.apply.mvcc.engine import LARGE_BYTES, MIB
+from kvorum.node.apply.mvcc.engine import LARGE_VALUE_BYTES, MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.telemetry.log import Logger
@@ -34,7 +34,6 @@ MIN_PAUSE_S: Final = 0.002
 
 
 def needs_rewrite(blobs: BlobUsage, table_bytes: int, table_garbage_bytes: int = 0) -> bool:
-    """Whether files should be rewritten."""
     store_bytes = blobs.size_bytes + table_bytes
     return (
         blobs.garbage_bytes + table_garbage_bytes >= max(MIN_GARBAGE_BYTES, GARBAGE_SHARE * store_bytes)
@@ -50,11 +49,11 @@ def table_garbage(tables: TableUsage, used_bytes: int) -> int:
     """
     by_count = tables.size_bytes * tables.tombstones // max(1, tables.rows)
     live_bytes = 2 * used_bytes + ROW_OVERHEAD_BYTES * max(0, tables.rows - tables.tombstones)
-    by_size = min(tables.size_bytes - live_bytes, tables.tombstones * LARGE_BYTES)
+    by_size = min(tables.size_bytes - live_bytes, tables.tombstones * LARGE_VALUE_BYTES)
     return min(tables.size_bytes, max(by_count, by_size))
 
 
-class OtherKeyspaces(Protocol):
+class NamedKeyspaceUsage(Protocol):
     """The named keyspaces, which share the files."""
 
     reclaims: int
@@ -65,10 +64,13 @@ class OtherKeyspaces(Protocol):
 
 
 class Reclaimer:
-    """The background space reclaimer. `run` migrates rows in slices; `tick` manages the thread that rewrites files."""
+    """The background space reclaimer. `run_migration_slice` migrates rows in slices; `tick` manages the thread that
+    rewrites files."""
 
-    def __init__(self, store: Store, host: Host, logger: Logger, others: OtherKeyspaces | None = None) -> None:
-        self._others = others
+    def __init__(
+        self, store: Store, host: Host, logger: Logger, named_keyspaces: NamedKeyspaceUsage | None = None
+    ) -> None:
+        self._named_keyspaces = named_keyspaces
         self._database = store.database
         self._store = store
         self._seen_compaction = -1
@@ -85,13 +87,13 @@ class Reclaimer:
 
     @property
     def due_at(self) -> float:
-        """When `run` has work."""
+        """When `run_migration_slice` has work."""
         return self._not_before if self._migration.has_rows else inf
 
-    def run(self) -> None:
+    def run_migration_slice(self) -> None:
         """A slice of the migration, which takes at most half of the process's time."""
-        began = self._host.now()
-        if began < self.due_at:
+        started = self._host.now()
+        if started < self.due_at:
             return
         if not self._has_logged:
             self._has_logged = True
@@ -101,25 +103,25 @@ class Reclaimer:
         except Exception as error:
             self._on_error(error)
         else:
-            ended = self._host.now()
-            self._not_before = ended + max(MIN_PAUSE_S, ended - began)
+            finished_at = self._host.now()
+            self._not_before = finished_at + max(MIN_PAUSE_S, finished_at - started)
 
     def tick(self, now: float, *, is_verified: bool) -> None:
         """Call it regularly, unless the store is damaged. `is_verified`: all SST files were read since the start."""
         if self._job is not None:
             if not self._job.is_alive():
                 self._job = None
-                self._collect()
+                self._finish_rewrite()
         elif (
             now >= self._not_before
             and not self._migration.has_rows
             and (is_verified if self._migration.in_progress else self._has_garbage())
         ):
-            self._job = self._host.run_in_thread("reclaim", self._rewrite)
+            self._job = self._host.run_in_thread("reclaim", self._rewrite_files)
 
     def _has_garbage(self) -> bool:
         blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction
-        finished = compaction.finished_revision + (self._others.reclaims if self._others else 0)
+        finished = compaction.finished_revision + (self._named_keyspaces.reclaims if self._named_keyspaces else 0)
         v2 = self._store.v2
         if v2 is not None:
             finished += 1 + v2.freed_bytes // V2_FREED_BYTES
@@ -127,7 +129,7 @@ class Reclaimer:
         if finished != self._seen_compaction:
             # RocksDB counts deleted values only when it compacts their rows, which a quiet store never does.
             self._seen_compaction = finished
-            used_bytes = self._store.sizes()[1] + (self._others.used_bytes() if self._others else 0)
+            used_bytes = self._store.sizes()[1] + (self._named_keyspaces.used_bytes() if self._named_keyspaces else 0)
             used_bytes += v2.window_bytes if v2 is not None else 0
             blobs = blobs._replace(garbage_bytes=max(blobs.garbage_bytes, blobs.size_bytes - used_bytes))
         self._surviving_tombstones = min(self._surviving_tombstones, tables.tombstones)
@@ -135,7 +137,7 @@ class Reclaimer:
         self._table_garbage_bytes = table_garbage(tables, used_bytes)
         return needs_rewrite(blobs, tables.size_bytes, self._table_garbage_bytes)
 
-    def _rewrite(self) -> None:
+    def _rewrite_files(self) -> None:
         database = self._database
         try:
             before_bytes, garbage_bytes = database.table_bytes, self._table_garbage_bytes
@@ -150,7 +152,7 @@ class Reclaimer:
         except Exception as error:
             self._error = error
 
-    def _collect(self) -> None:
+    def _finish_rewrite(self) -> None:
         failure, self._error = self._error, None
         if failure is not None:
             self._on_error(failure)

@@ -6,8 +6,8 @@ from typing import Final
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import MIB
-from kvorum.node.apply.mvcc.errors import ReadFailed, is_damage
-from kvorum.node.apply.mvcc.rows import HISTORY, VERSIONS, VERSIONS_END, history_from
+from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
+from kvorum.node.apply.mvcc.rows import HISTORY, VERSIONS, VERSIONS_END, history_lower_bound
 
 SLICE_BYTES: Final = 2 * MIB
 ROW_BYTES: Final = 300
@@ -20,7 +20,7 @@ class Scrubber:
     def __init__(self, database: Database) -> None:
         self._database = database
         # Not the history written since the start: under load the pass would never end.
-        self._ranges = [(VERSIONS, VERSIONS_END), (HISTORY, history_from(database.position.revision + 1))]
+        self._ranges = [(VERSIONS, VERSIONS_END), (HISTORY, history_lower_bound(database.position.revision + 1))]
 
     @property
     def is_done(self) -> bool:
@@ -33,12 +33,12 @@ class Scrubber:
         try:
             while self._ranges:
                 start, end = self._ranges[-1]
-                for row, value in self._database.committed(start, end):
+                for row, value in self._database.scan_committed(start, end):
                     if size_bytes >= SLICE_BYTES:
                         self._ranges[-1] = (row, end)
                         return
                     size_bytes += len(value) + ROW_BYTES
                 self._ranges.pop()
         except ReadFailed as error:
-            if is_damage(error):
+            if is_corruption(error):
                 self._ranges.clear()

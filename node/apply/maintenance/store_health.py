@@ -10,7 +10,7 @@ from typing import Final
 from kvorum.node.apply.host.host import Host, Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES, is_disk_full
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.errors import describe, is_damage, is_database_error
+from kvorum.node.apply.mvcc.errors import describe_store_error, is_corruption, is_database_error
 from kvorum.telemetry.log import Logger
 
 READ_ERROR_S: Final = 10.0
@@ -25,14 +25,14 @@ RESUME_S: Final = 30.0
 
 
 class StoreHealth:
-    """The state of one database. `damage` lasts until the process exits; `error` is what may still clear."""
+    """The state of one database. `corruption` lasts until the process exits; `error` is what may still clear."""
 
     def __init__(self, database: Database, host: Host, logger: Logger) -> None:
         self._database = database
         self._host = host
         self._logger = logger
-        self.damage = ""
-        self._damage_message = ""
+        self.corruption = ""
+        self._corruption_message = ""
         self._read_error = ""
         self._read_error_until = 0.0
         self._write_error = ""
@@ -47,22 +47,24 @@ class StoreHealth:
         return self._write_error or self._read_error
 
     def on_read_error(self, error: Exception) -> None:
-        """A read failed."""
-        if is_damage(error):
-            self._on_damage(error)
+        if is_corruption(error):
+            self._on_corruption(error)
             return
         if not self._read_error:
             self._logger.error("cannot read the store", error=str(error))
         self._read_error_until = self._host.now() + READ_ERROR_S
-        self._read_error = describe(error)
+        self._read_error = describe_store_error(error)
 
     def tick(self, now: float) -> None:
         """Polls for background errors. Raises the database's error when damage blocks all writes."""
         if now >= self._read_error_until:
             self._read_error = ""
-        if self.damage and (message := self._database.with_file(self._damage_message)) != self._damage_message:
-            self.damage = ""
-            self._on_damage(Exception(message))
+        if (
+            self.corruption
+            and (message := self._database.add_corrupt_file_name(self._corruption_message)) != self._corruption_message
+        ):
+            self.corruption = ""
+            self._on_corruption(Exception(message))
         try:
             self._database.check_writable()
         except Exception as error:
@@ -74,21 +76,21 @@ class StoreHealth:
                 self._write_error = ""
                 self._logger.info("the store accepts writes again")
 
-    def _on_damage(self, error: Exception) -> None:
-        if not self.damage:
-            self.damage = describe(error)
-            self._damage_message = str(error)
-            self._logger.error("the store is corrupt", error=self.damage)
+    def _on_corruption(self, error: Exception) -> None:
+        if not self.corruption:
+            self.corruption = describe_store_error(error)
+            self._corruption_message = str(error)
+            self._logger.error("the store is corrupt", error=self.corruption)
 
     def _on_write_error(self, error: Exception, now: float) -> None:
         delay_s = RESUME_S if is_disk_full(error) else PROBE_S
         if not self._write_error:
-            self._write_error = describe(error)
+            self._write_error = describe_store_error(error)
             self._probe_at = now + delay_s
             self._disk_accepts_writes = False
             self._logger.error("the store rejects writes", error=str(error))
-        if is_damage(error):
-            self._on_damage(error)
+        if is_corruption(error):
+            self._on_corruption(error)
             if now >= self._probe_at:  # not immediately: a defragmentation that found it responds first
                 raise error
         elif self._probe is None or not self._probe.is_alive():
@@ -99,7 +101,7 @@ class StoreHealth:
         needed_bytes = self._database.unflushed_bytes + self._database.compaction_bytes + RESERVE_BYTES
         if self._disk_accepts_writes:
             self._disk_accepts_writes = False
-            self._host.restart(f"the disk accepts writes again; reopening the store ({self._write_error})")
+            self._host.request_restart(f"the disk accepts writes again; reopening the store ({self._write_error})")
         elif self._host.free_bytes() < needed_bytes + RESERVE_BYTES:
             self._probe_at = now + delay_s
         elif now >= self._probe_at:

@@ -53,15 +53,15 @@ class BlobCheck:
 
 def _is_intact(path: Path) -> Generator[int, None, bool]:
     with path.open("rb", buffering=128 << 10) as file:
-        left = os.fstat(file.fileno()).st_size - len(_HEADER) - _FOOTER_BYTES
+        remaining_bytes = os.fstat(file.fileno()).st_size - len(_HEADER) - _FOOTER_BYTES
         if file.read(len(_HEADER)) != _HEADER:
             return False
-        while left > 0:
+        while remaining_bytes > 0:
             head = file.read(_RECORD.size)
             key_bytes, value_bytes, head_sum, blob_sum = _RECORD.unpack(head)
-            left -= len(head) + key_bytes + value_bytes
+            remaining_bytes -= len(head) + key_bytes + value_bytes
             if (
-                left < 0
+                remaining_bytes < 0
                 or head_sum != _checksum(head[:-8])
                 or blob_sum != _checksum(file.read(key_bytes + value_bytes))
             ):

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.hashing import HashRun, KeyValueHash
-from kvorum.node.apply.mvcc.message import key_of, tombstone
+from kvorum.node.apply.mvcc.message import encode_tombstone, key_of
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
     COMPACTION_SCHEDULED,
@@ -24,15 +24,15 @@ from kvorum.node.apply.mvcc.rows import (
     TOMBSTONE,
     VERSIONS,
     VERSIONS_END,
-    history_from,
+    history_lower_bound,
     key_of_version,
-    main_of,
-    versions_of,
+    main_revision_of,
+    versions_prefix,
 )
 
 # Limit on retained hashes and on queued compactions. In a full queue, a new compaction replaces the last.
-_HASHES: Final = 10
-_WAITING: Final = 16
+_MAX_HASHES: Final = 10
+_MAX_QUEUED: Final = 16
 
 SCAN_FACTOR: Final = 10
 """Walking one history row costs about as much as scanning this many rows of the versions table."""
@@ -45,7 +45,7 @@ class _Target(NamedTuple):
     revision: int
     compacted_before: int
     hashed: bool
-    scans: bool = False
+    uses_scan: bool = False
 
 
 class Compaction:
@@ -62,32 +62,34 @@ class Compaction:
         self.finished_revision: int
         self.freed_bytes: int
         self.finished_revision, self.freed_bytes = (-1, 0) if finished is None else _FINISHED.unpack(finished)
-        self._waiting: deque[_Target] = deque()
+        self._queue: deque[_Target] = deque()
         self._hash_run: HashRun | None = None
         self._position: bytes | None = None
         self._hashes: list[KeyValueHash] = []
         self.deleted_versions = 0
         if self.compacted_revision > self.finished_revision:
             # An interrupted compaction leaves no hash (H9).
-            self._waiting.append(_Target(self.compacted_revision, self.finished_revision, hashed=False))
+            self._queue.append(_Target(self.compacted_revision, self.finished_revision, hashed=False))
 
     def schedule(self, revision: int, *, hashed: bool, retained_rows: int) -> None:
         """Compact to `revision`; the mark becomes part of the batch being built. `hashed` reads the whole store first
         (H8); `retained_rows` estimates the versions that remain."""
         assert revision > self.compacted_revision
         before = self.compacted_revision
-        if len(self._waiting) == _WAITING:
-            self._waiting.pop()
-        self._waiting.append(
-            _Target(revision, before, hashed, scans=revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR)
+        if len(self._queue) == _MAX_QUEUED:
+            self._queue.pop()
+        self._queue.append(
+            _Target(
+                revision, before, hashed, uses_scan=revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR
+            )
         )
         self._database.pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(revision)
         self.compacted_revision = revision
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether all scheduled compactions have finished."""
-        return not self._waiting
+        return not self._queue
 
     @property
     def hashes(self) -> Sequence[KeyValueHash]:
@@ -104,9 +106,9 @@ class Compaction:
         Does nothing until the batch that scheduled it is committed. After a database error, the next call retries the
         slice.
         """
-        if not self._waiting or COMPACTION_SCHEDULED in self._database.pending:
-            return not self._waiting
-        target = self._waiting[0]
+        if not self._queue or COMPACTION_SCHEDULED in self._database.pending:
+            return not self._queue
+        target = self._queue[0]
         if target.hashed and self._position is None:
             if self._hash_run is None:
                 self._hash_run = HashRun(self._database, target.revision, target.compacted_before)
@@ -118,10 +120,10 @@ class Compaction:
                 raise
         if self._position is None:
             # Rows at the finished revision, too: a tombstone there was kept until now.
-            self._position = VERSIONS if target.scans else history_from(max(self.finished_revision, 0))
-        if self._scan_slice(target, rows) if target.scans else self._walk_slice(target, rows):
+            self._position = VERSIONS if target.uses_scan else history_lower_bound(max(self.finished_revision, 0))
+        if self._scan_slice(target, rows) if target.uses_scan else self._walk_slice(target, rows):
             self._finish(target)
-        return not self._waiting
+        return not self._queue
 
     def release(self) -> None:
         """Releases the database view of a hash in progress; the next step restarts the hash."""
@@ -133,45 +135,50 @@ class Compaction:
         obsolete: dict[bytes, bytes] = {}
         row = b""
         walked = 0
-        for row, kv in islice(self._database.committed(self._position, history_from(target.revision + 1)), count):
+        for row, kv in islice(
+            self._database.scan_committed(self._position, history_lower_bound(target.revision + 1)), count
+        ):
             walked += 1
-            prefix = versions_of(key_of(kv))
+            prefix = versions_prefix(key_of(kv))
             version = prefix + row[1 : 1 + MARK_BYTES]
-            if len(row) > 1 + MARK_BYTES and main_of(row) < target.revision:
+            if len(row) > 1 + MARK_BYTES and main_revision_of(row) < target.revision:
                 obsolete[version] = TOMBSTONE
             seeker.seek(version)
             assert seeker.valid(), f"a history row without its version row: {row!r}"
             seeker.prev()
             if seeker.valid() and seeker.key().startswith(prefix):
                 obsolete[seeker.key()] = seeker.value()
-        self._delete(obsolete)
+        self._delete_versions(obsolete)
         self._position = row + b"\0" if row else self._position
         return walked < count
 
     def _scan_slice(self, target: _Target, count: int) -> bool:
         """Deletes each key's versions oldest first, as the walk does, so a walk can resume after a crash."""
         assert self._position is not None
-        at, after = target.revision.to_bytes(8, "big"), (target.revision + 1).to_bytes(8, "big")
+        revision_bytes, next_revision_bytes = (
+            target.revision.to_bytes(8, "big"),
+            (target.revision + 1).to_bytes(8, "big"),
+        )
         obsolete: dict[bytes, bytes] = {}
         last = last_key = last_value = b""
         budget = count * SCAN_FACTOR + 1
-        for version, value in self._database.committed(self._position, VERSIONS_END):
+        for version, value in self._database.scan_committed(self._position, VERSIONS_END):
             key = version[:-MARK_BYTES]
-            if key == last_key and version[-MARK_BYTES:] < after:
+            if key == last_key and version[-MARK_BYTES:] < next_revision_bytes:
                 obsolete[last] = last_value
                 budget -= SCAN_FACTOR - 1
-            if value == TOMBSTONE and version[-MARK_BYTES:] < at:
+            if value == TOMBSTONE and version[-MARK_BYTES:] < revision_bytes:
                 obsolete[version] = value
                 budget -= SCAN_FACTOR - 1
             last, last_key, last_value = version, key, value
             budget -= 1
             if budget <= 0:
                 break
-        self._delete(obsolete)
+        self._delete_versions(obsolete)
         self._position = last or self._position  # it is read again: its successor may be the next row
         return budget > 0
 
-    def _delete(self, versions: dict[bytes, bytes]) -> None:
+    def _delete_versions(self, versions: dict[bytes, bytes]) -> None:
         """Deletes these rows of the versions table, and their history rows."""
         if not versions:
             return
@@ -182,7 +189,7 @@ class Compaction:
             row = HISTORY + version[-MARK_BYTES:]
             if value == TOMBSTONE:
                 row += TOMBSTONE
-                freed_bytes += len(TOMBSTONE) + len(tombstone(key_of_version(version)))
+                freed_bytes += len(TOMBSTONE) + len(encode_tombstone(key_of_version(version)))
             elif value:
                 freed_bytes += int.from_bytes(value)
             else:
@@ -200,8 +207,8 @@ class Compaction:
         self._database.write_unbatched([(COMPACTION_FINISHED, _FINISHED.pack(target.revision, self.freed_bytes))])
         if self._hash_run is not None:
             self._hashes.append(self._hash_run.result)
-            del self._hashes[:-_HASHES]
-        self._waiting.popleft()
+            del self._hashes[:-_MAX_HASHES]
+        self._queue.popleft()
         self._hash_run = None
         self._position = None
         self.finished_revision = target.revision

@@ -11,7 +11,7 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
-from kvorum.node.apply.mvcc.database import Database, View
+from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.pointers import HISTORY_ROW, POINTER, load_all
 from kvorum.node.apply.mvcc.rows import CURRENT
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -19,7 +19,7 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 # Overhead per entry besides the KeyValue: the tuple and its ints, the key, two bytes headers, a dict slot.
 _ENTRY_BYTES: Final = 400
 
-_LOAN_BYTES: Final = 4 << 10
+_RESERVATION_BYTES: Final = 4 << 10
 
 _VALUES_BYTES: Final = 4 << 20
 """Large values have a cache of their own, so that they do not evict the entries."""
@@ -30,33 +30,33 @@ _VALUES_BYTES: Final = 4 << 20
 Entry = tuple[bytes, int, int, int, int]
 
 
-def entry_of(stored: bytes) -> Entry:
+def parse_entry(stored: bytes) -> Entry:
     """The entry of a row of the current table."""
     parsed = KeyValue.FromString(stored)
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
 
 
 class CachePool:
-    """One size limit for the caches of many keyspaces. They borrow as they grow, and all rotate together."""
+    """One size limit for the caches of many keyspaces. They reserve space as they grow, and all rotate together."""
 
     def __init__(self, cache_bytes: int) -> None:
         self._half_bytes = cache_bytes // 2
-        self._lent_bytes = 0
+        self._reserved_bytes = 0
         self._young: set[CurrentKeys] = set()
         self._old: set[CurrentKeys] = set()
 
-    def lend(self, cache: "CurrentKeys", size_bytes: int) -> bool:
+    def reserve(self, cache: "CurrentKeys", size_bytes: int) -> bool:
         """Returns False if the pool was exhausted, and has rotated the caches instead."""
         self._young.add(cache)
-        self._lent_bytes += size_bytes
-        if self._lent_bytes <= self._half_bytes:
+        self._reserved_bytes += size_bytes
+        if self._reserved_bytes <= self._half_bytes:
             return True
-        for one in self._young | self._old:
-            one.rotate()
-        self._old, self._young, self._lent_bytes = self._young, set(), 0
+        for member in self._young | self._old:
+            member.rotate()
+        self._old, self._young, self._reserved_bytes = self._young, set(), 0
         return False
 
-    def forget(self, cache: "CurrentKeys") -> None:
+    def remove(self, cache: "CurrentKeys") -> None:
         """Releases a deleted keyspace's cache."""
         self._young.discard(cache)
         self._old.discard(cache)
@@ -94,7 +94,7 @@ class CurrentKeys:
 
     def get(self, key: bytes) -> Entry | None:
         """The live key, or None."""
-        return self._young.get(key) or self._miss(key)
+        return self._young.get(key) or self._on_cache_miss(key)
 
     def load(self, stored: bytes) -> bytes:
         """The KeyValue of an entry's stored row."""
@@ -104,51 +104,49 @@ class CurrentKeys:
         if kv is None:
             kv = self._database.get(stored[HISTORY_ROW])
             if kv is None:
-                raise self._database.missing(stored[HISTORY_ROW])
+                raise self._database.missing_row_error(stored[HISTORY_ROW])
             self._values_bytes += len(kv)
             if self._values_bytes > _VALUES_BYTES:
                 self._values.clear()
                 self._values_bytes = len(kv)
             self._values[stored] = kv
             if self._pool is not None:
-                self._pool.lend(self, len(kv))
+                self._pool.reserve(self, len(kv))
         return kv
 
     def load_all(self, stored: Iterator[bytes]) -> Iterator[bytes]:
         """The KeyValues of rows that are stored now, however late they are read."""
-        return load_all(stored, View(self._database))
+        return load_all(stored, HistoryView(self._database))
 
-    def scan(self, first: int, last: int, *, back: bool = False) -> Iterator[bytes]:
+    def scan(self, first: int, last: int, *, reverse: bool = False) -> Iterator[bytes]:
         """The stored rows at these positions of the index, as of now. Crosses no deleted rows outside them."""
         if first == last:
             return iter(())
         start, end = CURRENT + self.index[first], CURRENT + self.index[last - 1] + b"\0"
-        if back:
-            return islice(map(itemgetter(1), self._database.scan_back(start, end)), last - first)
+        if reverse:
+            return islice(map(itemgetter(1), self._database.scan_reverse(start, end)), last - first)
         return self._database.scan_values(start, end)
 
-    def _miss(self, key: bytes) -> Entry | None:
+    def _on_cache_miss(self, key: bytes) -> Entry | None:
         entry = self._old.pop(key, None)
         if entry is None:
             if key not in self.index:
                 return None
             kv = self._database.get(CURRENT + key)
             assert kv is not None, f"the index has a key that the database has not: {key!r}"
-            entry = entry_of(kv)
-        self._remember(key, entry)
+            entry = parse_entry(kv)
+        self._cache(key, entry)
         return entry
 
     def add(self, key: bytes, entry: Entry) -> None:
-        """Inserts a new key."""
         self.index.add(key)
-        self._remember(key, entry)
+        self._cache(key, entry)
 
     def replace(self, key: bytes, entry: Entry) -> None:
-        """Updates a live key."""
         previous = self._young.get(key)
         if previous is None:
             self._old.pop(key, None)
-            self._remember(key, entry)
+            self._cache(key, entry)
         else:
             self._young[key] = entry
             self._young_bytes += len(entry[0]) - len(previous[0])
@@ -156,14 +154,13 @@ class CurrentKeys:
                 self._on_full()
 
     def delete(self, key: bytes) -> None:
-        """Deletes a live key."""
         self.index.remove(key)
         self._old.pop(key, None)
         entry = self._young.pop(key, None)
         if entry is not None:
             self._young_bytes -= len(entry[0]) + _ENTRY_BYTES
 
-    def _remember(self, key: bytes, entry: Entry) -> None:
+    def _cache(self, key: bytes, entry: Entry) -> None:
         self._young[key] = entry
         self._young_bytes += len(entry[0]) + _ENTRY_BYTES
         if self._young_bytes > self._half_bytes:
@@ -172,8 +169,8 @@ class CurrentKeys:
     def _on_full(self) -> None:
         if self._pool is None:
             self.rotate()
-        elif self._pool.lend(self, self._young_bytes + _LOAN_BYTES - self._half_bytes):
-            self._half_bytes = self._young_bytes + _LOAN_BYTES
+        elif self._pool.reserve(self, self._young_bytes + _RESERVATION_BYTES - self._half_bytes):
+            self._half_bytes = self._young_bytes + _RESERVATION_BYTES
 
     def rotate(self) -> None:
         """Drops the old generation."""
@@ -184,7 +181,7 @@ class CurrentKeys:
         self._young = {}
         self._young_bytes = 0
 
-    def ranks(self, key: bytes, end: bytes | None) -> tuple[int, int]:
+    def index_bounds(self, key: bytes, end: bytes | None) -> tuple[int, int]:
         """Positions in the index of the first live key of [key, end) and of the first after it; `end` None is open."""
         first = self.index.bisect_left(key)
         if end is None:

@@ -88,7 +88,7 @@ class Position(NamedTuple):
     row_bytes: int  # keys and values of all rows that requests added, less those they replaced
 
 
-class View:
+class HistoryView:
     """Reads history rows that exist now, even after a compaction has deleted them.
 
     History rows never change, so this needs no snapshot: a deleting write leaves an iterator in `before_deletes`.
@@ -103,23 +103,23 @@ class View:
 
     def get(self, row: bytes) -> bytes:
         """Raises ReadFailed."""
-        return self._database.get(row) or self._deleted(row)
+        return self._database.get(row) or self._get_deleted(row)
 
     def get_many(self, rows: list[bytes]) -> list[bytes]:
         """Raises ReadFailed."""
         values = self._database.get_many(rows)
         if all(values):
             return cast(list[bytes], values)
-        return [value or self._deleted(row) for row, value in zip(rows, values, strict=True)]
+        return [value or self._get_deleted(row) for row, value in zip(rows, values, strict=True)]
 
-    def _deleted(self, row: bytes) -> bytes:
+    def _get_deleted(self, row: bytes) -> bytes:
         if value := self._pending.get(row):
             return value
         for seeker in self._before_deletes:
             seeker.seek(row)
             if seeker.valid() and seeker.key() == row:
                 return cast(bytes, seeker.value())
-        raise self._database.missing(row)
+        raise self._database.missing_row_error(row)
 
 
 class BlobUsage(NamedTuple):
@@ -169,10 +169,10 @@ class Database:
         self._blob_check: BlobCheck | None = None
         self._reader = ThreadPoolExecutor(1, "store-read")
         self._is_closing = False
-        self._rewriting = threading.Lock()
+        self._rewrite_lock = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
-        """See View."""
+        """See HistoryView."""
         try:
             self.position = self._load_position()
         except (NewerFormat, ReadFailed):
@@ -199,7 +199,7 @@ class Database:
         index, requests_done, term, revision, row_bytes = _CURSOR.unpack_from(row)
         return Position(Cursor(index, requests_done, term), revision, row_bytes)
 
-    def need_format(self, number: int) -> None:
+    def require_format(self, number: int) -> None:
         """Raises the format with the pending batch. After the commit, earlier releases cannot open the store."""
         assert number <= FORMAT
         self.format = max(self.format, number)
@@ -213,7 +213,7 @@ class Database:
         try:
             value: bytes | None = self._db.get(row)
         except Exception as error:
-            raise self._read_failed(error) from None
+            raise self._report_read_error(error) from None
         return value
 
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
@@ -227,7 +227,7 @@ class Database:
                 second = self._reader.submit(get, rows[half:])
                 values = get(rows[:half]) + second.result()
         except Exception as error:
-            raise self._read_failed(error) from None
+            raise self._report_read_error(error) from None
         if self.pending:
             pending = self.pending
             return [pending.get(row, value) for row, value in zip(rows, values, strict=True)]
@@ -235,7 +235,7 @@ class Database:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row."""
-        rows = self.committed(start, end)
+        rows = self.scan_committed(start, end)
         changed = sorted(item for item in self.pending.items() if start <= item[0] < end)
         return overlay(rows, changed) if changed else rows
 
@@ -243,27 +243,27 @@ class Database:
         """As `scan`, but values only: 0.3 us per row."""
         if self.pending and any(start <= row < end for row in self.pending):
             return map(itemgetter(1), self.scan(start, end))
-        options = _up_to(end)
+        options = _options_with_upper_bound(end)
         return self._column(self._db.iter(options), RdictIter.value, start, options)
 
-    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, from the last row to the first."""
-        rows = self._items_back(self._db.iter(self._read_options), start, end)
+        rows = self._items_reverse(self._db.iter(self._read_options), start, end)
         changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, back=True) if changed else rows
+        return overlay(rows, changed, reverse=True) if changed else rows
 
-    def committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, without the batch being built."""
-        options = _up_to(end)
+        options = _options_with_upper_bound(end)
         return self._items(self._db.iter(options), start, options)
 
-    def table(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_table(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The committed rows of the table with this one-byte prefix."""
-        return self.committed(prefix, bytes((prefix[0] + 1,)))
+        return self.scan_committed(prefix, bytes((prefix[0] + 1,)))
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """The committed rows of [start, end), without values: 0.2 us a row."""
-        options = _up_to(end)
+        options = _options_with_upper_bound(end)
         return self._column(self._db.iter(options), RdictIter.key, start, options)
 
     def verify(self, start: bytes = b"", end: bytes = ROWS_END) -> None:
@@ -273,7 +273,7 @@ class Database:
 
     def seeker(self) -> Seeker:
         """A raw iterator over the committed rows. Release it soon: it pins files, and the lock even after close."""
-        return Seeker(self._db.iter(self._read_options), self._check)
+        return Seeker(self._db.iter(self._read_options), self._check_iterator)
 
     # The callers create the iterators, which fixes their view before the first row is taken. An iterator points into
     # its ReadOptions for the upper bound without holding a reference, so `_options` keeps them alive.
@@ -283,36 +283,36 @@ class Database:
         while (row := rows.key()) is not None:
             yield row, rows.value()
             rows.next()
-        self._check(rows)
+        self._check_iterator(rows)
 
     def _column(
         self, rows: RdictIter, read: Callable[[RdictIter], bytes | None], start: bytes, _options: ReadOptions
     ) -> Iterator[bytes]:
         rows.seek(start)
-        while (found := read(rows)) is not None:
-            yield found
+        while (item := read(rows)) is not None:
+            yield item
             rows.next()
-        self._check(rows)
+        self._check_iterator(rows)
 
-    def _items_back(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _items_reverse(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         rows.seek_for_prev(end)  # rocksdict's bounds do not work downwards
         while (row := rows.key()) is not None and row >= start:
             if row != end:
                 yield row, rows.value()
             rows.prev()
-        self._check(rows)
+        self._check_iterator(rows)
 
-    def _check(self, rows: RdictIter) -> None:
+    def _check_iterator(self, rows: RdictIter) -> None:
         try:
             rows.status()
         except Exception as error:
-            raise self._read_failed(error) from None
+            raise self._report_read_error(error) from None
 
-    def missing(self, row: bytes) -> Exception:
+    def missing_row_error(self, row: bytes) -> Exception:
         """The error for an absent row that another row refers to."""
-        return self._read_failed(Exception(f"Corruption: row {row.hex()} is missing in {self._path}"))
+        return self._report_read_error(Exception(f"Corruption: row {row.hex()} is missing in {self._path}"))
 
-    def with_file(self, message: str) -> str:
+    def add_corrupt_file_name(self, message: str) -> str:
         """Adds the name of the corrupt file where RocksDB's message lacks it. A member that serves searches only a
         slice at each call, so it may take several."""
         if not message.startswith("Corruption") or self._path in message:
@@ -322,10 +322,10 @@ class Database:
         self._blob_check.advance(inf if self.on_read_error is None else 16 * MIB)
         return f"{message} in {self._blob_check.corrupt}" if self._blob_check.corrupt else message
 
-    def _read_failed(self, error: Exception) -> Exception:
+    def _report_read_error(self, error: Exception) -> Exception:
         if type(error) is not Exception:
             return error
-        failed = ReadFailed(self.with_file(str(error).replace(self._opened_path, self._path)))
+        failed = ReadFailed(self.add_corrupt_file_name(str(error).replace(self._opened_path, self._path)))
         if self.on_read_error is not None:
             self.on_read_error(failed)
         return failed
@@ -334,12 +334,12 @@ class Database:
 
     def commit(self, position: Position) -> None:
         """Write everything pending and the position, atomically. Raises the database's error; nothing is lost then."""
-        self.stage(position)
+        self.stage_position(position)
         self._write(self.pending.items())
         self.pending = {}
         self.position = position
 
-    def stage(self, position: Position) -> None:
+    def stage_position(self, position: Position) -> None:
         """Adds the cursor row to the pending batch."""
         cursor = position.cursor
         row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
@@ -350,7 +350,7 @@ class Database:
         self._write(rows)
 
     def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """As `write_unbatched`, while every existing View keeps its rows."""
+        """As `write_unbatched`, while every existing HistoryView keeps its rows."""
         self.before_deletes.append(self.seeker())
         self.before_deletes = []
         self._write(rows)
@@ -375,7 +375,7 @@ class Database:
             self._db.write(batch, self._write_options)
         except Exception as error:
             if type(error) is Exception:
-                error.args = (self.with_file(str(error)),)
+                error.args = (self.add_corrupt_file_name(str(error)),)
             raise
 
     def check_writable(self) -> None:
@@ -405,15 +405,15 @@ class Database:
 
     def rewrite_tables(self) -> None:
         """Rewrite the SST files. That also deletes the blob files that hold only garbage."""
-        with self._rewriting:
+        with self._rewrite_lock:
             self._enable_blobs()
             self._compact(CompactOptions())
 
-    def rewrite_blobs(self, share: float) -> None:
+    def rewrite_blobs(self, fraction: float) -> None:
         """Copy the live values out of this share of the blob files, the oldest first, in steps that fit on the disk."""
-        with self._rewriting:
+        with self._rewrite_lock:
             files = listed_blob_files(self._db)
-            remaining = list(files)[: ceil(len(files) * share)]
+            remaining = list(files)[: ceil(len(files) * fraction)]
             while remaining:
                 table_bytes = min(self.table_bytes, _MAX_COMPACTION_BYTES)
                 spare_bytes = self._spare_bytes() - table_bytes
@@ -431,9 +431,9 @@ class Database:
         while not check.advance(MIB):
             self._raise_if_closing()
         if check.error is not None:
-            raise self._read_failed(Exception(f"IO error: {check.error}"))
+            raise self._report_read_error(Exception(f"IO error: {check.error}"))
         if check.corrupt is not None:
-            raise self._read_failed(Exception(f"Corruption: invalid blob file {check.corrupt}"))
+            raise self._report_read_error(Exception(f"Corruption: invalid blob file {check.corrupt}"))
         self.check_space(sum(map(files.__getitem__, oldest[:count])) + table_bytes)
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
@@ -470,7 +470,7 @@ class Database:
         if self._property(_BACKGROUND_ERRORS) > errors:
             raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
 
-    # --- figures -----------------------------------------------------------------------------------------------------
+    # --- sizes -------------------------------------------------------------------------------------------------------
 
     @property
     def size_bytes(self) -> int:
@@ -532,18 +532,18 @@ class Database:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
         self._reader.shutdown()
         self._is_closing = True
-        aborts = self._rewriting.locked()
-        if aborts:
+        is_aborting = self._rewrite_lock.locked()
+        if is_aborting:
             self._db.cancel_all_background(True)  # flushes first
-        with self._rewriting:
+        with self._rewrite_lock:
             try:
                 self._db.close()
             except Exception as error:
-                if not (aborts and "Shutdown in progress" in str(error)):
+                if not (is_aborting and "Shutdown in progress" in str(error)):
                     raise
 
 
-def _up_to(end: bytes) -> ReadOptions:
+def _options_with_upper_bound(end: bytes) -> ReadOptions:
     options = ReadOptions()
     options.set_iterate_upper_bound(end)
     return options

@@ -11,7 +11,7 @@ from typing import Final
 from sortedcontainers import SortedList
 
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.mvcc.rows import HISTORY_END, TOMBSTONE_ROW_BYTES, history_from
+from kvorum.node.apply.mvcc.rows import HISTORY_END, TOMBSTONE_ROW_BYTES, history_lower_bound
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 MAX_DELTAS: Final = 64
@@ -25,13 +25,13 @@ _SLICE_BYTES: Final = 512 << 10
 
 
 class Delta:
-    """The changes in [start, end) after revision `at`, as far as `advance` has read history."""
+    """The changes in [start, end) after revision `revision`, as far as `advance` has read history."""
 
-    def __init__(self, database: Database, start: bytes, end: bytes | None, at: int) -> None:
+    def __init__(self, database: Database, start: bytes, end: bytes | None, revision: int) -> None:
         self._database = database
         self.start = start
         self._end = end
-        self.position = history_from(at + 1)
+        self.position = history_lower_bound(revision + 1)
         """The next history row is not below it."""
         self.rows_read = 0
         self.size_bytes = 0
@@ -67,12 +67,12 @@ class Delta:
         keys.add(key)
         self.size_bytes += len(key) + _KEY_OVERHEAD_BYTES
 
-    def growth(self, start: bytes) -> int:
-        """How many more keys from `start` on are live now than then."""
+    def net_key_growth(self, start: bytes) -> int:
+        """The number of live keys from `start` on, minus their number at the past revision."""
         deleted: int = len(self._deleted) - self._deleted.bisect_left(start)
-        return self.creations(start, None) - deleted
+        return self.count_created(start, None) - deleted
 
-    def creations(self, start: bytes, end: bytes | None) -> int:
+    def count_created(self, start: bytes, end: bytes | None) -> int:
         """How many keys of [start, end) were created since."""
         created = self._created
         return int((len(created) if end is None else created.bisect_left(end)) - created.bisect_left(start))
@@ -81,38 +81,38 @@ class Delta:
         """Whether no key from `start` on has changed."""
         return not self._changed or self._changed[-1] < start
 
-    def changed(self, start: bytes, *, back: bool) -> Iterator[bytes]:
+    def changed_keys(self, start: bytes, *, reverse: bool) -> Iterator[bytes]:
         """The changed keys from `start` on, in order. Keys that `advance` adds meanwhile may be among them."""
-        keys = self._changed.irange(start, reverse=back)
+        keys = self._changed.irange(start, reverse=reverse)
         while chunk := list(islice(keys, 64)):
             yield from chunk
-            if back:
+            if reverse:
                 keys = self._changed.irange(start, chunk[-1], (True, False), reverse=True)
             else:
                 keys = self._changed.irange(chunk[-1] + b"\0")
 
 
-class Deltas:
+class DeltaCache:
     """A cache of the deltas of recent reads. It shares its limits and expiry with `shared`."""
 
-    def __init__(self, database: Database, shared: "Deltas | None" = None) -> None:
+    def __init__(self, database: Database, shared: "DeltaCache | None" = None) -> None:
         self._database = database
         self._retained: dict[tuple[Database, int, bytes | None], Delta] = shared._retained if shared else {}
 
-    def get(self, start: bytes, end: bytes | None, at: int) -> Delta:
+    def get(self, start: bytes, end: bytes | None, revision: int) -> Delta:
         """A delta that covers the range: a retained one if possible."""
         retained = self._retained
-        delta = retained.pop((self._database, at, end), None)
+        delta = retained.pop((self._database, revision, end), None)
         if delta is None or start < delta.start:
-            delta = Delta(self._database, start, end, at)
+            delta = Delta(self._database, start, end, revision)
         delta.idle_since = None
-        retained[self._database, at, end] = delta
-        while len(retained) > MAX_DELTAS or sum(one.size_bytes for one in retained.values()) > MAX_BYTES:
+        retained[self._database, revision, end] = delta
+        while len(retained) > MAX_DELTAS or sum(cached.size_bytes for cached in retained.values()) > MAX_BYTES:
             del retained[next(iter(retained))]
         return delta
 
-    def expire(self, now: float) -> None:
-        """Drops those that no read has used for a while. Call it regularly."""
+    def evict_idle(self, now: float) -> None:
+        """Drops the deltas that no read has used for `IDLE_S`. Call it regularly."""
         for name, delta in list(self._retained.items()):
             if delta.idle_since is None:
                 delta.idle_since = now

@@ -17,7 +17,7 @@ MIB: Final = 1 << 20
 
 BLOCK_CACHE_BYTES: Final = 32 * MIB
 
-LARGE_BYTES: Final = 1024
+LARGE_VALUE_BYTES: Final = 1024
 """From format 3 on, a KeyValue of this size goes to a blob file, which RocksDB's compactions do not rewrite."""
 
 BLOB_FILE_BYTES: Final = 32 * MIB
@@ -43,7 +43,7 @@ def _options(*, create: bool) -> Options:
     options.set_compression_type(DBCompressionType.none())
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_max_background_jobs(2)
-    options.set_min_blob_size(LARGE_BYTES)
+    options.set_min_blob_size(LARGE_VALUE_BYTES)
     options.set_blob_file_size(BLOB_FILE_BYTES)
     options.set_max_open_files(800)
     # RocksDB reads blobs one at a time, so scans with a cold page cache depend on the kernel's read-ahead.
@@ -55,7 +55,7 @@ def _options(*, create: bool) -> Options:
     return options
 
 
-def exists(path: str) -> bool:
+def database_exists(path: str) -> bool:
     """Whether there is a database at `path`. Raises ReadFailed for data files without `CURRENT`: RocksDB would create
     an empty database there and delete them."""
     directory = Path(path)
@@ -76,7 +76,7 @@ def link_files(path: str, links: str) -> None:
 
 def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
     """`blobs` only affects the files that are written: existing blob files are read either way."""
-    options = _options(create=not exists(path))
+    options = _options(create=not database_exists(path))
     options.set_enable_blob_files(blobs)
     access = AccessType.read_only() if read_only else AccessType.read_write()
     # Without `column_families` rocksdict takes the table options from the OPTIONS file, with an 8 MiB block cache.
@@ -95,7 +95,7 @@ def margin_bytes(unflushed_bytes: int) -> int:
 
 
 def check_space(path: str, size_bytes: int, unflushed_bytes: int) -> None:
-    """Raises a database error unless so much fits in the directory. Only an allocation reveals a user's quota."""
+    """Raises a database error unless `size_bytes` fit in the directory. Only an allocation reveals a user's quota."""
     needed_bytes = size_bytes + margin_bytes(unflushed_bytes)
     try:
         if shutil.disk_usage(path).free < needed_bytes:

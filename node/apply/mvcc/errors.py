@@ -11,7 +11,7 @@ REMEDY: Final = (
     "or restore a snapshot"
 )
 
-_DAMAGE: Final = ("Corruption", "No such file or directory")
+_CORRUPTION_TEXTS: Final = ("Corruption", "No such file or directory")
 
 
 class ReadFailed(Exception):
@@ -23,7 +23,7 @@ class ReadFailed(Exception):
     @property
     def status(self) -> Status:
         """The client's error. UNAVAILABLE makes clients retry at another member."""
-        return Status(Code.UNAVAILABLE, describe(self))
+        return Status(Code.UNAVAILABLE, describe_store_error(self))
 
 
 def is_database_error(error: BaseException) -> bool:
@@ -31,20 +31,20 @@ def is_database_error(error: BaseException) -> bool:
     return type(error) in (Exception, ReadFailed)
 
 
-def is_damage(error: BaseException) -> bool:
+def is_corruption(error: BaseException) -> bool:
     """Whether a file of the store is corrupt or missing, so that a retry cannot succeed."""
-    return is_database_error(error) and any(text in str(error) for text in _DAMAGE)
+    return is_database_error(error) and any(text in str(error) for text in _CORRUPTION_TEXTS)
 
 
-def damage_behind(error: BaseException | None) -> BaseException | None:
-    """The damage that caused `error`, directly or through other exceptions."""
-    while error is not None and not is_damage(error):
+def corruption_cause(error: BaseException | None) -> BaseException | None:
+    """The corruption error that caused `error`, directly or through other exceptions."""
+    while error is not None and not is_corruption(error):
         error = error.__cause__
     return error
 
 
-def describe(error: BaseException) -> str:
+def describe_store_error(error: BaseException) -> str:
     """The error for operators: RocksDB's message and, for damage, the remedy."""
-    if is_damage(error):
+    if is_corruption(error):
         return f"the store is corrupt: {error}; {REMEDY}"
     return f"cannot {'read' if isinstance(error, ReadFailed) else 'write to'} the store: {error}"

@@ -12,7 +12,14 @@ import google_crc32c
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.message import key_of
-from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES, META, TOMBSTONE_ROW_BYTES, history_from, versions_of
+from kvorum.node.apply.mvcc.rows import (
+    HISTORY,
+    MARK_BYTES,
+    META,
+    TOMBSTONE_ROW_BYTES,
+    history_lower_bound,
+    versions_prefix,
+)
 from kvorum.pb.varint import varint
 
 _TABLE_NAME: Final = b"key"
@@ -28,7 +35,7 @@ class KeyValueHash(NamedTuple):
     compact_revision: int
     revision: int
 
-    def body(self) -> bytes:
+    def response_body(self) -> bytes:
         """The HashKVResponse without its header."""
         return b"".join(
             tag + varint(number)
@@ -47,31 +54,31 @@ class HashRun:
 
     __slots__ = (
         "_compacted",
+        "_crc",
+        "_crc_if_no_live_key",
+        "_has_live_key",
         "_history",
-        "_live",
         "_revision",
         "_seeker",
-        "_sum",
-        "_sum_if_dead",
         "result",
         "revision",
     )
 
     def __init__(self, database: Database, revision: int, compacted: int) -> None:
-        self._history = database.committed(HISTORY, history_from(max(revision, 0) + 1))
+        self._history = database.scan_committed(HISTORY, history_lower_bound(max(revision, 0) + 1))
         self._seeker = database.seeker()
         self._revision = max(revision, 0).to_bytes(8, "big")
         self._compacted = max(compacted, 0).to_bytes(8, "big")
         # Before the first compaction both rules give the same result.
-        self._live = compacted <= 0
-        self._sum: int = google_crc32c.value(_TABLE_NAME)
-        self._sum_if_dead = self._sum
+        self._has_live_key = compacted <= 0
+        self._crc: int = google_crc32c.value(_TABLE_NAME)
+        self._crc_if_no_live_key = self._crc
         self.result = KeyValueHash(0, compacted, revision)
 
     def step(self, rows: int) -> bool:
         """Reads up to `rows` rows or 2 MiB; returns True when `result` is final."""
-        kept: list[bytes] = []
-        kept_if_dead: list[bytes] = []
+        hashed: list[bytes] = []
+        hashed_if_no_live_key: list[bytes] = []
         slice_bytes = 0
         at_end = False
         while rows > 0 and slice_bytes < _SLICE_BYTES and not at_end:
@@ -80,37 +87,37 @@ class HashRun:
             rows -= len(chunk)
             for row, kv in chunk:
                 slice_bytes += len(kv)
-                self._add(row, kv, kept, kept_if_dead)
-        self._sum = google_crc32c.extend(self._sum, b"".join(kept))
-        if not self._live:
-            self._sum_if_dead = google_crc32c.extend(self._sum_if_dead, b"".join(kept_if_dead))
+                self._add(row, kv, hashed, hashed_if_no_live_key)
+        self._crc = google_crc32c.extend(self._crc, b"".join(hashed))
+        if not self._has_live_key:
+            self._crc_if_no_live_key = google_crc32c.extend(self._crc_if_no_live_key, b"".join(hashed_if_no_live_key))
         if at_end:
-            self.result = self.result._replace(hash=self._sum if self._live else self._sum_if_dead)
+            self.result = self.result._replace(hash=self._crc if self._has_live_key else self._crc_if_no_live_key)
         return at_end
 
-    def body(self) -> bytes:
+    def response_body(self) -> bytes:
         """The HashKVResponse without its header."""
-        return self.result.body()
+        return self.result.response_body()
 
-    def _add(self, row: bytes, kv: bytes, kept: list[bytes], kept_if_dead: list[bytes]) -> None:
+    def _add(self, row: bytes, kv: bytes, hashed: list[bytes], hashed_if_no_live_key: list[bytes]) -> None:
         main = row[1:9]
         is_tombstone = len(row) == TOMBSTONE_ROW_BYTES
         if main > self._compacted:
-            kept.append(row[1:] + kv)
-            if not self._live:
-                kept_if_dead.append(row[1:] + kv)
-                self._live = not is_tombstone and self._successor(row, kv) > self._revision
+            hashed.append(row[1:] + kv)
+            if not self._has_live_key:
+                hashed_if_no_live_key.append(row[1:] + kv)
+                self._has_live_key = not is_tombstone and self._next_version_revision(row, kv) > self._revision
         elif not is_tombstone:
-            successor = self._successor(row, kv)
+            successor = self._next_version_revision(row, kv)
             if successor > self._revision:
-                kept.append(row[1:] + kv)
-                self._live = True
-            if not self._live and successor > self._compacted:
-                kept_if_dead.append(row[1:] + kv)
+                hashed.append(row[1:] + kv)
+                self._has_live_key = True
+            if not self._has_live_key and successor > self._compacted:
+                hashed_if_no_live_key.append(row[1:] + kv)
 
-    def _successor(self, row: bytes, kv: bytes) -> bytes:
+    def _next_version_revision(self, row: bytes, kv: bytes) -> bytes:
         """The main revision of the key's next version, as 8 bytes."""
-        prefix = versions_of(key_of(kv))
+        prefix = versions_prefix(key_of(kv))
         seeker = self._seeker
         seeker.seek(prefix + row[1 : 1 + MARK_BYTES])
         assert seeker.valid(), f"a history row without its version row: {row!r}"
@@ -128,7 +135,7 @@ class StorageHash:
     __slots__ = ("_rows", "sum")
 
     def __init__(self, database: Database) -> None:
-        self._rows: Iterator[tuple[bytes, bytes]] = database.committed(b"", b"\xff")
+        self._rows: Iterator[tuple[bytes, bytes]] = database.scan_committed(b"", b"\xff")
         self.sum: int = google_crc32c.value(b"")
 
     def step(self, rows: int) -> bool:
@@ -139,6 +146,6 @@ class StorageHash:
         )
         return len(chunk) < rows
 
-    def body(self) -> bytes:
+    def response_body(self) -> bytes:
         """The HashResponse without its header."""
         return b"\x10" + varint(self.sum)

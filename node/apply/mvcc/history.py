@@ -7,12 +7,12 @@ from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.database import Database, View
-from kvorum.node.apply.mvcc.keyspace import Change, Event
-from kvorum.node.apply.mvcc.message import deleted_key_value, key_of
+from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.message import encode_deleted_key_value, key_of
 from kvorum.node.apply.mvcc.past import PastVersions
-from kvorum.node.apply.mvcc.pointers import POINTER, load_all, size_of
-from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_from, main_of
+from kvorum.node.apply.mvcc.pointers import POINTER, kv_size, load_all
+from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_lower_bound, main_revision_of
+from kvorum.node.apply.mvcc.state import Change, Event
 
 # [start, end) of keys, end None when open.
 Interval = tuple[bytes, bytes | None]
@@ -77,11 +77,11 @@ def read_history(
     revision = 0
     rows = 0
     size_bytes = 0
-    for row, kv in database.scan(history_from(from_revision), history_from(to_revision + 1)):
-        main = main_of(row)
+    for row, kv in database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1)):
+        main = main_revision_of(row)
         if main != revision:
             if changes:
-                events.append((revision, changes if revision != compacted_revision else _last_of_each(changes)))
+                events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
                 changes = []
             if rows >= max_rows or size_bytes >= max_bytes:
                 to_revision = revision
@@ -101,32 +101,32 @@ def read_history(
             if main > compacted_revision:
                 before = seen[key] if key in seen else previous.stored(key)
             seen_in_revision[key] = None if is_delete else kv
-            size_bytes += size_of(before) if before else 0
+            size_bytes += kv_size(before) if before else 0
         size_bytes += len(kv)
-        changes.append((is_delete, key, deleted_key_value(key, main) if is_delete else kv, before))
+        changes.append((is_delete, key, encode_deleted_key_value(key, main) if is_delete else kv, before))
     if changes:
-        events.append((revision, changes if revision != compacted_revision else _last_of_each(changes)))
+        events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
     if want_prev:
         yield from load_previous(events, previous.view)
     return events, to_revision
 
 
-def load_previous(events: list[Event], view: View) -> Generator[None, None, None]:
+def load_previous(events: list[Event], view: HistoryView) -> Generator[None, None, None]:
     """Replaces the pointers among the previous values with their KeyValues. Yields every `STEP_ROWS` of them."""
-    found = [
+    pointers = [
         (changes, position, stored)
         for _, changes in events
         for position, (_, _, _, stored) in enumerate(changes)
         if stored is not None and stored[0] == POINTER
     ]
-    for number, kv in enumerate(load_all(map(itemgetter(2), found), view)):
-        changes, position, _ = found[number]
+    for number, kv in enumerate(load_all(map(itemgetter(2), pointers), view)):
+        changes, position, _ = pointers[number]
         changes[position] = (*changes[position][:3], kv)
         if number % STEP_ROWS == STEP_ROWS - 1:
             yield
 
 
-def _last_of_each(changes: list[Change]) -> list[Change]:
+def _last_change_per_key(changes: list[Change]) -> list[Change]:
     """The changes that survive a compaction at their revision, whether or not it has deleted its rows yet."""
     last = {change[1]: position for position, change in enumerate(changes)}
     return [change for position, change in enumerate(changes) if last[change[1]] == position]

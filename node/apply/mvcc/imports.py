@@ -6,12 +6,12 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.node.apply.mvcc.keyspace import Keyspace
-from kvorum.node.apply.mvcc.message import key_of, key_value
-from kvorum.node.apply.mvcc.message import tombstone as tombstone_of
+from kvorum.node.apply.mvcc.message import encode_key_value, key_of
+from kvorum.node.apply.mvcc.message import encode_tombstone as tombstone_of
 from kvorum.node.apply.mvcc.migration import stored_form
-from kvorum.node.apply.mvcc.pointers import size_of
-from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, versions_of
+from kvorum.node.apply.mvcc.pointers import kv_size
+from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, versions_prefix
+from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.backup.page import Damaged
 from kvorum.pb.mvcc_pb2 import KeyValue
 
@@ -19,7 +19,8 @@ REVISION_END: Final = 1 << 63
 
 
 def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
-    """The revision and KeyValue of a row of the bucket "key"; that of a bumped revision is empty. Raises Damaged."""
+    """The revision and KeyValue of a row of the bucket "key"; that of a bumped revision is empty. Raises
+    CorruptFile."""
     if len(row) < MARK_BYTES or row[8:9] != b"_" or row[MARK_BYTES:] not in (b"", TOMBSTONE):
         raise Damaged(f"bucket b'key' has the invalid row {row[:64]!r}")
     revision = int.from_bytes(row[:8])
@@ -40,31 +41,33 @@ def parse_untrusted_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
     if len(row) > MARK_BYTES:
         is_exact = kv == tombstone_of(parsed.key)
     else:
-        exact = key_value(parsed.key, parsed.create_revision, revision, parsed.version, parsed.value, parsed.lease)
+        exact = encode_key_value(
+            parsed.key, parsed.create_revision, revision, parsed.version, parsed.value, parsed.lease
+        )
         is_exact = not kv or (kv == exact and 0 < parsed.create_revision <= revision and 0 < parsed.version < 1 << 62)
     if not is_exact or not 0 < revision < 1 << 62:
         raise Damaged(f"row {row!r} has an invalid KeyValue")
     return revision, parsed
 
 
-def add_row(keyspace: Keyspace, row: bytes, kv: bytes, revision: int, parsed: KeyValue) -> None:
+def add_row(mvcc: MvccState, row: bytes, kv: bytes, revision: int, parsed: KeyValue) -> None:
     """Appends a parsed row to the history. Unlike a replayed event, it may follow versions that were compacted."""
     key, tombstone = parsed.key, row[MARK_BYTES:]
-    pending, current = keyspace.database.pending, keyspace.current
-    version = versions_of(key) + row[:MARK_BYTES]
+    pending, current = mvcc.database.pending, mvcc.current
+    version = versions_prefix(key) + row[:MARK_BYTES]
     pending[HISTORY + row] = kv
     pending[version] = tombstone or (len(kv).to_bytes(4) if kv else b"")
-    keyspace.history_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
-    keyspace.revision = max(keyspace.revision, revision)
+    mvcc.history_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
+    mvcc.revision = max(mvcc.revision, revision)
     if (previous := current.get(key)) is not None:
         current.delete(key)
         pending[CURRENT + key] = None
-        keyspace.live_bytes -= 1 + len(key) + size_of(previous[0])
+        mvcc.live_bytes -= 1 + len(key) + kv_size(previous[0])
         if previous[4]:
-            keyspace.leases.detach(key, previous[4])
+            mvcc.leases.detach(key, previous[4])
     if key and not tombstone:
         stored = pending[CURRENT + key] = stored_form(HISTORY + row, kv)
         current.add(key, (stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease))
-        keyspace.live_bytes += 1 + len(key) + len(kv)
+        mvcc.live_bytes += 1 + len(key) + len(kv)
         if parsed.lease:
-            keyspace.leases.attach(key, parsed.lease)
+            mvcc.leases.attach(key, parsed.lease)

@@ -26,18 +26,18 @@ class Seeker:
 
 
 def overlay(
-    rows: Iterable[tuple[bytes, bytes]], changed: Iterable[tuple[bytes, bytes | None]], *, back: bool = False
+    rows: Iterable[tuple[bytes, bytes]], changed: Iterable[tuple[bytes, bytes | None]], *, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Merges `changed` over `rows`, both sorted (descending with `back`). None in `changed` deletes a row."""
+    """Merges `changed` over `rows`, both sorted (descending with `reverse`). None in `changed` deletes a row."""
     changes = iter(changed)
     change = next(changes, None)
     for item in rows:
-        while change is not None and (change[0] >= item[0] if back else change[0] <= item[0]):
-            hides = change[0] == item[0]
+        while change is not None and (change[0] >= item[0] if reverse else change[0] <= item[0]):
+            shadows_row = change[0] == item[0]
             if change[1] is not None:
                 yield change[0], change[1]
             change = next(changes, None)
-            if hides:
+            if shadows_row:
                 break
         else:
             yield item

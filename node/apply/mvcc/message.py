@@ -12,7 +12,9 @@ from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.varint import SHORT, VARINT, varint
 
 
-def key_value(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> bytes:
+def encode_key_value(
+    key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int
+) -> bytes:
     """A KeyValue message. The three numbers after the key are never 0 in a live key."""
     key_size = len(key)
     value_size = len(value)
@@ -34,12 +36,12 @@ def key_value(key: bytes, create_revision: int, mod_revision: int, version: int,
     )
 
 
-def tombstone(key: bytes) -> bytes:
+def encode_tombstone(key: bytes) -> bytes:
     """The KeyValue of a deletion, which has only the key (H3, D7)."""
     return b"\n" + varint(len(key)) + key
 
 
-def deleted_key_value(key: bytes, mod_revision: int) -> bytes:
+def encode_deleted_key_value(key: bytes, mod_revision: int) -> bytes:
     """The KeyValue of a DELETE event: key and mod_revision (WE8)."""
     return b"\n" + varint(len(key)) + key + b"\x18" + varint(mod_revision)
 
@@ -64,7 +66,7 @@ def strip_value(kv: bytes, *, keep_lease: bool) -> bytes:
     return head + lease if keep_lease else head
 
 
-def repeated(tag: bytes, messages: Iterable[bytes]) -> bytes:
+def encode_repeated(tag: bytes, messages: Iterable[bytes]) -> bytes:
     """Messages as a repeated field, `tag` being that of the field."""
     parts: list[bytes] = []
     for message in messages:
@@ -80,33 +82,33 @@ class HeaderFields(NamedTuple):
     raft_term: int
 
 
-class Headers:
+class HeaderEncoder:
     """An encoder for field 1, the ResponseHeader. Only the revision varies within a Raft term."""
 
-    __slots__ = ("_starts", "_suffix", "identity")
+    __slots__ = ("_prefixes", "_suffix", "header_fields")
 
-    def __init__(self, identity: HeaderFields) -> None:
-        self.identity = identity
+    def __init__(self, header_fields: HeaderFields) -> None:
+        self.header_fields = header_fields
         ids = b"".join(
             tag + varint(number)
-            for tag, number in ((b"\x08", identity.cluster_id), (b"\x10", identity.member_id))
+            for tag, number in ((b"\x08", header_fields.cluster_id), (b"\x10", header_fields.member_id))
             if number
         )
-        self._suffix = b" " + varint(identity.raft_term) if identity.raft_term else b""
+        self._suffix = b" " + varint(header_fields.raft_term) if header_fields.raft_term else b""
         fixed = len(ids) + len(self._suffix) + 1
         # By the size of the revision's varint; a header stays below 128 bytes, so its length is one byte.
-        self._starts = [b"\n" + bytes((fixed + size,)) + ids + b"\x18" for size in range(11)]
+        self._prefixes = [b"\n" + bytes((fixed + size,)) + ids + b"\x18" for size in range(11)]
 
     def full(self, revision: int) -> bytes:
         """The header of a reply (V7): ids, revision, term. `revision` is at least 1."""
         number = varint(revision)
-        return self._starts[len(number)] + number + self._suffix
+        return self._prefixes[len(number)] + number + self._suffix
 
-    def put_in_txn(self, revision: int) -> bytes:
+    def put_txn_response(self, revision: int) -> bytes:
         """The TxnResponse of a transaction that succeeded with one plain put."""
         number = varint(revision)
         size = len(number)
-        return b"".join((self._starts[size], number, self._suffix, _PUT_IN_TXN[size], number))
+        return b"".join((self._prefixes[size], number, self._suffix, _PUT_IN_TXN[size], number))
 
     @staticmethod
     def inner(revision: int) -> bytes:

@@ -14,7 +14,7 @@ from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastVersions
-from kvorum.node.apply.mvcc.pointers import POINTER, pointer
+from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, MIGRATION
 
 SLICE_BYTES: Final = 192 << 10
@@ -23,7 +23,11 @@ _ROW_BYTES: Final = 100
 
 def stored_form(history_row: bytes, kv: bytes) -> bytes:
     """The row of a live key in format 3, for the KeyValue in this history row."""
-    return kv if len(kv) < engine.LARGE_BYTES else pointer(history_row, len(kv), strip_value(kv, keep_lease=True))
+    return (
+        kv
+        if len(kv) < engine.LARGE_VALUE_BYTES
+        else encode_pointer(history_row, len(kv), strip_value(kv, keep_lease=True))
+    )
 
 
 class Migration:
@@ -45,7 +49,7 @@ class Migration:
 
     def begin(self, *, has_keys: bool) -> None:
         """Becomes part of the batch being built."""
-        self._database.need_format(POINTERS_FORMAT)
+        self._database.require_format(POINTERS_FORMAT)
         if has_keys:
             self._position = self._database.pending[MIGRATION] = CURRENT
 
@@ -58,12 +62,12 @@ class Migration:
         versions = PastVersions(database, database.position.revision)
         converted: dict[bytes, bytes] = {MIGRATION: CURRENT_END}
         size_bytes = 0
-        for row, stored in database.committed(self._position, CURRENT_END):
+        for row, stored in database.scan_committed(self._position, CURRENT_END):
             if size_bytes >= SLICE_BYTES:
                 converted[MIGRATION] = row
                 break
             size_bytes += len(stored) + _ROW_BYTES
-            if len(stored) >= engine.LARGE_BYTES and stored[0] != POINTER:
+            if len(stored) >= engine.LARGE_VALUE_BYTES and stored[0] != POINTER:
                 history_row = versions.row(row[1:])
                 # A restored key whose lease was gone differs from its history row.
                 if history_row is not None and versions.view.get(history_row) == stored:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-from kvorum.node.apply.mvcc.database import View
+from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.rows import MARK_BYTES
 
 POINTER: Final = 0x7A
@@ -24,7 +24,7 @@ HISTORY_ROW: Final = slice(2, 3 + MARK_BYTES)
 _BATCH_BYTES: Final = 768 << 10
 
 
-def pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
+def encode_pointer(history_row: bytes, kv_bytes: int, without_value: bytes) -> bytes:
     """A pointer to the KeyValue of this size in that row."""
     return _HEAD.pack(POINTER, _HEAD_BYTES - 2, history_row, kv_bytes) + without_value
 
@@ -34,7 +34,7 @@ def has_pointer(rows: list[bytes]) -> bool:
     return bool(rows) and max(rows)[0] == POINTER
 
 
-def size_of(stored: bytes) -> int:
+def kv_size(stored: bytes) -> int:
     """The size of the KeyValue."""
     return _HEAD.unpack_from(stored)[3] if stored[0] == POINTER else len(stored)
 
@@ -44,7 +44,7 @@ def metadata(stored: bytes) -> bytes:
     return stored[_HEAD_BYTES:] if stored[0] == POINTER else stored
 
 
-def load_all(rows: Iterator[bytes], view: View) -> Iterator[bytes]:
+def load_all(rows: Iterator[bytes], view: HistoryView) -> Iterator[bytes]:
     """The KeyValues of stored rows. From a pointer on it reads ahead, since one lookup of many rows is cheaper."""
     unpack = _HEAD.unpack_from
     for stored in rows:
@@ -52,14 +52,16 @@ def load_all(rows: Iterator[bytes], view: View) -> Iterator[bytes]:
             yield stored
             continue
         _, _, row, batch_bytes = unpack(stored)
-        batch, wanted = [stored], [row]
+        batch, history_rows = [stored], [row]
         while batch_bytes < _BATCH_BYTES and (stored := next(rows, b"")):
             batch.append(stored)
             if stored[0] == POINTER:
                 _, _, row, kv_bytes = unpack(stored)
-                wanted.append(row)
+                history_rows.append(row)
                 batch_bytes += kv_bytes
             else:
                 batch_bytes += len(stored)
-        kvs = iter(view.get_many(wanted))
-        yield from kvs if len(wanted) == len(batch) else [next(kvs) if one[0] == POINTER else one for one in batch]
+        kvs = iter(view.get_many(history_rows))
+        yield from (
+            kvs if len(history_rows) == len(batch) else [next(kvs) if item[0] == POINTER else item for item in batch]
+        )

@@ -44,13 +44,13 @@ class PrefixedDatabase(Database):
             return map(itemgetter(1), self.scan(start, end))
         return self._root.scan_values(self._prefix + start, self._prefix + end)
 
-    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = _unprefixed(self._root.scan_back(self._prefix + start, self._prefix + end))
+    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        rows = _unprefixed(self._root.scan_reverse(self._prefix + start, self._prefix + end))
         changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, back=True) if changed else rows
+        return overlay(rows, changed, reverse=True) if changed else rows
 
-    def committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return _unprefixed(self._root.committed(self._prefix + start, self._prefix + end))
+    def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return _unprefixed(self._root.scan_committed(self._prefix + start, self._prefix + end))
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         return map(_UNPREFIXED, self._root.keys(self._prefix + start, self._prefix + end))
@@ -58,8 +58,8 @@ class PrefixedDatabase(Database):
     def seeker(self) -> Seeker:
         return cast(Seeker, _PrefixedSeeker(self._root.seeker(), self._prefix))
 
-    def missing(self, row: bytes) -> Exception:
-        return self._root.missing(self._prefix + row)
+    def missing_row_error(self, row: bytes) -> Exception:
+        return self._root.missing_row_error(self._prefix + row)
 
     def copy_pending(self) -> None:
         """Adds the pending rows to the root's batch. They stay pending here, because that commit may fail."""

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.database import View
-from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
+from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions
 from kvorum.node.apply.mvcc.pointers import has_pointer, load_all, metadata
-from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, SlicedRead
+from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
+from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.check import has_filters
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -30,7 +30,7 @@ _DESCEND: Final = RangeRequest.SortOrder.DESCEND
 _CHUNK_ROWS: Final = 100
 _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to this many rows use cached point lookups; above it one scan is cheaper (5 us, then 0.2 us per row).
-_LOOK_UPS: Final = 2
+_MAX_POINT_LOOKUPS: Final = 2
 
 _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 
@@ -45,19 +45,19 @@ SORT_KEYS: Final[dict[int, Callable[[KeyValue], Any]]] = {
 }
 
 
-def check_revision(keyspace: Keyspace, revision: int) -> None:
+def check_revision(mvcc: MvccState, revision: int) -> None:
     """Raise FutureRev or Compacted where the revision cannot be read (R4, R5); 0 and below is the current one."""
-    if revision > keyspace.revision:
+    if revision > mvcc.revision:
         raise ApiError(errors.FUTURE_REV)
-    if 0 < revision < keyspace.compacted_revision:
+    if 0 < revision < mvcc.compacted_revision:
         raise ApiError(errors.COMPACTED)
 
 
-def key_values(keyspace: Keyspace, request: RangeRequest, stored: Iterator[bytes]) -> Iterator[bytes]:
+def key_values(mvcc: MvccState, request: RangeRequest, stored: Iterator[bytes]) -> Iterator[bytes]:
     """The KeyValues of stored rows; large values are loaded only if the request needs them."""
     if request.keys_only and request.sort_target != _VALUE:
         return map(metadata, stored)
-    return keyspace.current.load_all(stored)
+    return mvcc.current.load_all(stored)
 
 
 class RangeRead(SlicedRead):
@@ -70,13 +70,12 @@ class RangeRead(SlicedRead):
     __slots__ = (
         "_chunk_rows",
         "_count",
-        "_filter",
+        "_has_filters",
         "_joined",
         "_keep_lease",
-        "_kept",
-        "_keyspace",
         "_limit",
-        "_loose_bytes",
+        "_matched_rows",
+        "_mvcc",
         "_output_bytes",
         "_output_rows",
         "_parts",
@@ -90,28 +89,29 @@ class RangeRead(SlicedRead):
         "_sorted",
         "_sorted_chunks",
         "_source",
+        "_unjoined_bytes",
         "_view",
         "rows",
     )
 
-    def __init__(self, keyspace: Keyspace, request: RangeRequest, header: bytes) -> None:
+    def __init__(self, mvcc: MvccState, request: RangeRequest, header: bytes) -> None:
         """Raises FutureRev and Compacted."""
-        check_revision(keyspace, request.revision)
+        check_revision(mvcc, request.revision)
         self._request = request
-        self._keyspace = keyspace
+        self._mvcc = mvcc
         self._limit = request.limit if request.limit > 0 else ALL_ROWS
-        self._filter = has_filters(request)
+        self._has_filters = has_filters(request)
         self._keep_lease = request.sort_target == _VALUE
         # The reply is joined once, since copying 3 MiB costs a millisecond. A large reply is joined into chunks as it
         # grows, to keep the last slice short.
         self._parts = [header]
-        self._loose_bytes = 0  # lower bound on the size of the parts
+        self._unjoined_bytes = 0  # lower bound on the size of the parts
         self._joined: list[bytes] = []
-        self._kept = self._read_rows = self._read_bytes = 0
+        self._matched_rows = self._read_rows = self._read_bytes = 0
         self._output_rows = self._output_bytes = 0
         self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
-        self._view: View | None = None  # set while the source may yield pointers
+        self._view: HistoryView | None = None  # set while the source may yield pointers
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
         self._sort_key = None if request.sort_target == _KEY else SORT_KEYS[request.sort_target]
         self._reverse = request.sort_order == _DESCEND
@@ -120,55 +120,55 @@ class RangeRead(SlicedRead):
         # Rows to read. A filter or a sort needs all of them. But with a sort target and no order, etcd reads only the
         # first limit + 1 in key order and sorts those (R14).
         self._read_limit = ALL_ROWS
-        if not self._filter:
+        if not self._has_filters:
             if self._sort_key is None:
                 self._read_limit = self._limit
             elif request.sort_order == _NONE:
                 self._read_limit = self._limit + 1
 
-        start, end = interval(request.key, request.range_end)
-        if 0 < request.revision < keyspace.revision:
-            self._open_past(keyspace, start, end)
+        start, end = key_interval(request.key, request.range_end)
+        if 0 < request.revision < mvcc.revision:
+            self._open_past(mvcc, start, end)
         else:
-            self._open_current(keyspace, start, end)
+            self._open_current(mvcc, start, end)
         self._chunk_rows = _CHUNK_ROWS if self.rows <= 1 else 0
 
-    def _open_current(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
-        current = keyspace.current
-        first, last = current.ranks(start, end)
+    def _open_current(self, mvcc: MvccState, start: bytes, end: bytes | None) -> None:
+        current = mvcc.current
+        first, last = current.index_bounds(start, end)
         self._count = last - first
         self.rows = rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if rows == 0:
             return
-        back = self._reverse and self._sort_key is None
-        first, last = (last - rows, last) if back else (first, first + rows)
-        if rows <= _LOOK_UPS:
+        reverse = self._reverse and self._sort_key is None
+        first, last = (last - rows, last) if reverse else (first, first + rows)
+        if rows <= _MAX_POINT_LOOKUPS:
             found = [entry[0] for key in current.index[first:last] if (entry := current.get(key)) is not None]
             assert len(found) == rows
-            stored = reversed(found) if back else iter(found)
+            stored = reversed(found) if reverse else iter(found)
         else:
-            stored = current.scan(first, last, back=back)
+            stored = current.scan(first, last, reverse=reverse)
         self._set_source(stored)
 
     def _set_source(self, stored: Iterator[bytes]) -> None:
         if self._request.keys_only:
-            self._source = key_values(self._keyspace, self._request, stored)
+            self._source = key_values(self._mvcc, self._request, stored)
         else:  # most ranges have no pointer, and to check a chunk is cheaper than to check each row
             self._source = stored
-            self._view = View(self._keyspace.database)
+            self._view = HistoryView(self._mvcc.database)
 
-    def _open_past(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
+    def _open_past(self, mvcc: MvccState, start: bytes, end: bytes | None) -> None:
         request = self._request
         if not request.range_end:
-            kv = PastVersions(keyspace.database, request.revision).get(start)
+            kv = PastVersions(mvcc.database, request.revision).get(start)
             self._count = int(kv is not None)
             self.rows = 0 if request.count_only else self._count
             if kv is not None and self.rows:
                 self._source = iter((kv,))
             return
         page = self._read_limit
-        past = PastRange(keyspace, start, end, request.revision, ALL_ROWS if self._reverse else page, page)
-        if not past.scans and past.advance(ALL_ROWS):
+        past = PastRange(mvcc, start, end, request.revision, ALL_ROWS if self._reverse else page, page)
+        if not past.uses_scan and past.advance(ALL_ROWS):
             self._start_past(past)
         else:
             self._count = 0
@@ -179,7 +179,7 @@ class RangeRead(SlicedRead):
         self._count = past.count()
         self.rows = 0 if self._request.count_only else min(self._count, self._read_limit)
         if self.rows:
-            stored = past.stored(self.rows, back=self._reverse and self._sort_key is None)
+            stored = past.stored_rows(self.rows, reverse=self._reverse and self._sort_key is None)
             self._set_source(stored)
 
     @property
@@ -199,10 +199,10 @@ class RangeRead(SlicedRead):
 
     def step(self, rows: int) -> bytes | None:
         """Processes about `rows` rows or 2 MiB; returns the RangeResponse after the last slice."""
-        pieces = self.pieces(rows)
+        pieces = self.step_in_pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
-    def pieces(self, rows: int) -> list[bytes] | None:
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
         """As `step`, the RangeResponse in pieces."""
         if self._past is not None:
             if not self._past.advance(rows):
@@ -212,7 +212,7 @@ class RangeRead(SlicedRead):
             if rows < ALL_ROWS:
                 return None
         if self._sorted is None:
-            if not self._read(rows):
+            if not self._read_slice(rows):
                 return None
             if self._sort_key is not None:
                 self._sorted = merge(*self._sorted_chunks, key=itemgetter(0), reverse=self._reverse)
@@ -222,14 +222,14 @@ class RangeRead(SlicedRead):
             return None
         return self._response()
 
-    def _read(self, rows: int) -> bool:
+    def _read_slice(self, rows: int) -> bool:
         """Reads and filters a slice, then emits it or buffers it for sorting. Returns True when reading is done."""
         slice_bytes = 0
-        while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= WHOLE_BYTES):
+        while rows > 0 and (slice_bytes < _PIECE_BYTES or self.scanned_bytes <= LARGE_REPLY_BYTES):
             kvs: list[bytes] = []
             if not self._chunk_rows:  # a hundred rows can be 150 MiB, so estimate from the first
                 kvs += islice(self._source, 1)
-                self._chunk_rows = _rows_of(len(kvs[0])) if kvs else _CHUNK_ROWS
+                self._chunk_rows = _rows_per_chunk(len(kvs[0])) if kvs else _CHUNK_ROWS
             chunk_rows = self._chunk_rows
             if chunk_rows > rows:
                 chunk_rows = rows
@@ -245,12 +245,12 @@ class RangeRead(SlicedRead):
             self._read_bytes += chunk_bytes
             self._read_rows += len(kvs)
             at_end = len(kvs) < chunk_rows
-            if self._filter:
-                kvs = self._filtered(kvs)
-            self._kept += len(kvs)
+            if self._has_filters:
+                kvs = self._apply_filters(kvs)
+            self._matched_rows += len(kvs)
             if self._sort_key is None:
                 self._emit(kvs, chunk_bytes)
-                if at_end or self._kept > self._limit:
+                if at_end or self._matched_rows > self._limit:
                     return True
             else:
                 sort_key = self._sort_key
@@ -260,49 +260,49 @@ class RangeRead(SlicedRead):
                 if at_end:
                     return True
             if chunk_bytes > _PIECE_BYTES or chunk_rows < _CHUNK_ROWS:
-                self._chunk_rows = _rows_of(chunk_bytes // chunk_rows)
+                self._chunk_rows = _rows_per_chunk(chunk_bytes // chunk_rows)
         return False
 
-    def _filtered(self, kvs: list[bytes]) -> list[bytes]:
+    def _apply_filters(self, kvs: list[bytes]) -> list[bytes]:
         request = self._request
-        least_mod = request.min_mod_revision
-        most_mod = request.max_mod_revision
-        least_create = request.min_create_revision
-        most_create = request.max_create_revision
-        kept = []
+        min_mod = request.min_mod_revision
+        max_mod = request.max_mod_revision
+        min_create = request.min_create_revision
+        max_create = request.max_create_revision
+        matching = []
         for kv in kvs:
             parsed = KeyValue.FromString(kv)
             mod_revision = parsed.mod_revision
             create_revision = parsed.create_revision
             if (
-                (not least_mod or mod_revision >= least_mod)
-                and (not most_mod or mod_revision <= most_mod)
-                and (not least_create or create_revision >= least_create)
-                and (not most_create or create_revision <= most_create)
+                (not min_mod or mod_revision >= min_mod)
+                and (not max_mod or mod_revision <= max_mod)
+                and (not min_create or create_revision >= min_create)
+                and (not max_create or create_revision <= max_create)
             ):
-                kept.append(kv)
-        return kept
+                matching.append(kv)
+        return matching
 
     def _emit_sorted(self, rows: int) -> bool:
         assert self._sorted is not None
         while rows > 0:
-            wanted = min(rows, self._chunk_rows, self._limit - self._output_rows)
-            chunk = [kv for _, kv in islice(self._sorted, wanted)]
+            count = min(rows, self._chunk_rows, self._limit - self._output_rows)
+            chunk = [kv for _, kv in islice(self._sorted, count)]
             self._emit(chunk, sum(map(len, chunk)))
-            if len(chunk) < wanted or self._output_rows == self._limit:
+            if len(chunk) < count or self._output_rows == self._limit:
                 return True
-            rows -= wanted
+            rows -= count
         return False
 
     def _emit(self, kvs: list[bytes], size_bytes: int) -> None:
-        room = self._limit - self._output_rows
-        if len(kvs) > room:
-            kvs = kvs[:room]
+        remaining = self._limit - self._output_rows
+        if len(kvs) > remaining:
+            kvs = kvs[:remaining]
         self._output_rows += len(kvs)
         if self._request.keys_only:
             keep_lease = self._keep_lease
             kvs = [strip_value(kv, keep_lease=keep_lease) for kv in kvs]
-        if self._filter or self._request.keys_only:
+        if self._has_filters or self._request.keys_only:
             size_bytes = sum(map(len, kvs))
         self._output_bytes += size_bytes
         parts = self._parts
@@ -310,14 +310,14 @@ class RangeRead(SlicedRead):
             size = len(kv)
             parts.append(_KV_FIELD[size] if size < SHORT else b"\x12" + varint(size))
             parts.append(kv)
-        self._loose_bytes += size_bytes
-        if self._loose_bytes >= _PIECE_BYTES:
+        self._unjoined_bytes += size_bytes
+        if self._unjoined_bytes >= _PIECE_BYTES:
             self._joined.append(b"".join(parts))
             parts.clear()
-            self._loose_bytes = 0
+            self._unjoined_bytes = 0
 
     def _response(self) -> list[bytes]:
-        matched = self._kept if self._filter else self._count
+        matched = self._matched_rows if self._has_filters else self._count
         if not self._request.count_only and matched > self._limit:
             self._parts.append(b"\x18\x01")
         if self._count:
@@ -325,14 +325,14 @@ class RangeRead(SlicedRead):
         return [*self._joined, b"".join(self._parts)]
 
 
-def _rows_of(size_bytes: int) -> int:
+def _rows_per_chunk(size_bytes: int) -> int:
     """The number of rows of this size per chunk."""
     return min(_CHUNK_ROWS, 1 + _PIECE_BYTES // (size_bytes + 1))
 
 
-def range_at_once(keyspace: Keyspace, request: RangeRequest, header: bytes) -> bytes:
+def execute_range(mvcc: MvccState, request: RangeRequest, header: bytes) -> bytes:
     """The RangeResponse, beginning with `header`. Raises FutureRev and Compacted."""
-    read = RangeRead(keyspace, request, header)
+    read = RangeRead(mvcc, request, header)
     while True:
         response = read.step(ALL_ROWS)
         if response is not None:  # slices also have a byte limit

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.keyspace import Keyspace
+from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.apply.mvcc.txn import WriteTxn
 from kvorum.pb.mvcc_pb2 import Event
 
@@ -14,12 +14,12 @@ Revision = list[tuple[bytes, bytes | None, int]]
 """The key, value (None: a deletion) and lease of each write."""
 
 
-def plan_replay(keyspace: Keyspace, events: Iterable[Event]) -> list[Revision]:
+def plan_replay(mvcc: MvccState, events: Iterable[Event]) -> list[Revision]:
     """Checks that the events continue the store's history. Raises OUT_OF_SEQUENCE and DIVERGED."""
     revisions: list[Revision] = []
     writes: Revision = []
-    revision = keyspace.revision
-    stored = keyspace.current.get
+    revision = mvcc.revision
+    stored = mvcc.current.get
     written: dict[bytes, tuple[int, int]] = {}  # create revision and version; zeros if absent
     for event in events:
         kv = event.kv
@@ -48,13 +48,13 @@ def plan_replay(keyspace: Keyspace, events: Iterable[Event]) -> list[Revision]:
     return revisions
 
 
-def replay(keyspace: Keyspace, revisions: list[Revision]) -> Iterator[WriteTxn]:
+def replay(mvcc: MvccState, revisions: list[Revision]) -> Iterator[WriteTxn]:
     """Executes the result of `plan_replay`, and yields each finished transaction."""
     for writes in revisions:
-        txn = WriteTxn(keyspace)
+        txn = WriteTxn(mvcc)
         for key, value, lease in writes:
             if value is None:
-                entry = keyspace.current.get(key)
+                entry = mvcc.current.get(key)
                 assert entry is not None
                 txn.delete_entries([key], [entry])
             else:

@@ -46,22 +46,22 @@ _MARK: Final = struct.Struct(">QcQ")
 _KEY_END: Final = b"\0\x01"
 
 
-def mark(main: int, sub: int) -> bytes:
+def encode_revision_mark(main: int, sub: int) -> bytes:
     """The 17-byte revision mark."""
     return _MARK.pack(main, b"_", sub)
 
 
-def main_of(row: bytes) -> int:
+def main_revision_of(row: bytes) -> int:
     """The main revision of a history row's key."""
     return int.from_bytes(row[1:9], "big")
 
 
-def history_from(main: int) -> bytes:
+def history_lower_bound(main: int) -> bytes:
     """The lower bound of a main revision's history rows."""
     return HISTORY + main.to_bytes(8, "big")
 
 
-def versions_of(key: bytes) -> bytes:
+def versions_prefix(key: bytes) -> bytes:
     """The common prefix of a key's version rows.
 
     A zero byte is escaped as 00 ff and the key ends with 00 01, so rows sort by user key and then by revision, even if
@@ -70,7 +70,7 @@ def versions_of(key: bytes) -> bytes:
     return VERSIONS + key.replace(b"\0", b"\0\xff") + _KEY_END
 
 
-def versions_from(key: bytes) -> bytes:
+def versions_lower_bound(key: bytes) -> bytes:
     """The lower bound of the version rows of keys >= `key`."""
     return VERSIONS + key.replace(b"\0", b"\0\xff")
 
@@ -82,4 +82,4 @@ def key_of_version(row: bytes) -> bytes:
 
 def skipped_rows(revision_mark: bytes) -> tuple[bytes, bytes]:
     """The empty rows at a bumped revision, which give the store a distinct hash."""
-    return HISTORY + revision_mark, versions_of(b"") + revision_mark
+    return HISTORY + revision_mark, versions_prefix(b"") + revision_mark

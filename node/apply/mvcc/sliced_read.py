@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import Final
 
-WHOLE_BYTES: Final = 2 << 20
+LARGE_REPLY_BYTES: Final = 2 << 20
 """Larger replies wait for the front's reply budget, and are sent in pieces: one of 20 MiB would hold up apply and the
 front for 10 ms each time that it is copied."""
 
@@ -25,7 +25,7 @@ class SlicedRead(ABC):
         Raises the request's API errors. Do not call it again after a reply or an error.
         """
 
-    def pieces(self, rows: int) -> list[bytes] | None:
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
         """As `step`, but a large reply in pieces: joining 20 MiB takes several milliseconds."""
         reply = self.step(rows)
         return None if reply is None else [reply]

@@ -13,22 +13,30 @@ from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import CachePool, CurrentKeys
-from kvorum.node.apply.mvcc.database import Cursor, Database, Position, View
-from kvorum.node.apply.mvcc.deltas import Deltas
+from kvorum.node.apply.mvcc.database import Cursor, Database, HistoryView, Position
+from kvorum.node.apply.mvcc.deltas import DeltaCache
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
 from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, read_history
-from kvorum.node.apply.mvcc.keyspace import Event, Keyspace, Leases
-from kvorum.node.apply.mvcc.message import HeaderFields, Headers
+from kvorum.node.apply.mvcc.message import HeaderEncoder, HeaderFields
 from kvorum.node.apply.mvcc.migration import Migration
-from kvorum.node.apply.mvcc.pointers import POINTER, size_of
+from kvorum.node.apply.mvcc.pointers import POINTER, kv_size
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
-from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, range_at_once
+from kvorum.node.apply.mvcc.ranges import ALL_ROWS, RangeRead, execute_range
 from kvorum.node.apply.mvcc.replay import Revision, replay
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.state import Event, Leases, MvccState
 from kvorum.node.apply.mvcc.stream import RangeStream
-from kvorum.node.apply.mvcc.txn import WriteTxn, check_put, delete_body, execute, plan, prev_kv_field, put_values
+from kvorum.node.apply.mvcc.txn import (
+    WriteTxn,
+    check_put,
+    execute_delete_range,
+    execute_txn,
+    plan_txn,
+    prev_kv_field,
+    resolve_put_values,
+)
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import GuardedPut
 from kvorum.pb.rpc_pb2 import (
@@ -48,8 +56,8 @@ CACHE_BYTES: Final = 32 * MIB
 EMPTY_BYTES: Final = 16 << 10
 """The size of a database without keys: manifest, options and member metadata."""
 
-HASHED_KEYS: Final = 10_000
-HASHED_BYTES: Final = 4 * MIB
+MAX_HASHED_KEYS: Final = 10_000
+MAX_HASHED_BYTES: Final = 4 * MIB
 """Up to this much live data every compaction leaves a hash (H8), which reads the whole store."""
 
 _LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the matching Position, then live bytes
@@ -58,7 +66,7 @@ _LIVE_BYTES: Final = Struct(">Qqq")  # revision and row_bytes of the matching Po
 SMALL_ROWS: Final = 1000
 
 
-class _Hashing(SlicedRead):
+class _HashRead(SlicedRead):
     """A SlicedRead that computes a hash."""
 
     __slots__ = ("_header", "_run")
@@ -68,10 +76,10 @@ class _Hashing(SlicedRead):
         self._run = run
 
     def step(self, rows: int) -> bytes | None:
-        return self._header + self._run.body() if self._run.step(rows) else None
+        return self._header + self._run.response_body() if self._run.step(rows) else None
 
 
-class _Ready(SlicedRead):
+class _CompletedRead(SlicedRead):
     """A SlicedRead whose reply is already complete."""
 
     __slots__ = ("_reply",)
@@ -107,116 +115,122 @@ class Store:
     v2: V2Usage | None = None
 
     def __init__(
-        self, database: Database, leases: Leases, identity: HeaderFields, *, cache_bytes: int | CachePool = CACHE_BYTES
+        self,
+        database: Database,
+        leases: Leases,
+        header_fields: HeaderFields,
+        *,
+        cache_bytes: int | CachePool = CACHE_BYTES,
     ) -> None:
         """Loads the key index: 0.3 us per key. The first start after an earlier release takes 0.4 us per key and also
         reads the values."""
         self.database = database
-        keys, live_bytes = _live_keys(database)
+        keys, live_bytes = _load_live_keys(database)
         self.compaction = Compaction(database)
-        self.keyspace = Keyspace(
+        self.mvcc = MvccState(
             database, CurrentKeys(database, keys, cache_bytes), leases, self.compaction.compacted_revision, live_bytes
         )
         self.migration = Migration(database)
         self.hashes_compactions = False
         """Whether compactions leave a hash however large the store is."""
         self.cursor = database.position.cursor
-        self._headers = Headers(identity)
+        self._headers = HeaderEncoder(header_fields)
         self._events: list[Event] = []
 
     @classmethod
-    def open(cls, path: str, leases: Leases, identity: HeaderFields) -> "Store":
+    def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> "Store":
         """Open the database at `path`, creating it when there is none."""
-        return cls(Database(path), leases, identity)
+        return cls(Database(path), leases, header_fields)
 
     @property
     def revision(self) -> int:
         """The last executed revision; 1 for an empty store."""
-        return self.keyspace.revision
+        return self.mvcc.revision
 
     @property
     def compacted_revision(self) -> int:
         """The oldest readable revision; -1 before the first compaction."""
-        return self.keyspace.compacted_revision
+        return self.mvcc.compacted_revision
 
     def set_term(self, raft_term: int) -> None:
         """Sets the Raft term for response headers."""
-        self._headers = Headers(self._headers.identity._replace(raft_term=raft_term))
+        self._headers = HeaderEncoder(self._headers.header_fields._replace(raft_term=raft_term))
 
     def header(self, revision: int | None = None) -> bytes:
         """Field 1 of a reply, with the current revision by default."""
-        return self._headers.full(self.keyspace.revision if revision is None else revision)
+        return self._headers.full(self.mvcc.revision if revision is None else revision)
 
     # --- writes ------------------------------------------------------------------------------------------------------
 
-    def put(self, request: bytes, read: tuple[PutRequest, bytes, int] | None = None) -> bytes:
+    def put(self, request: bytes, parsed: tuple[PutRequest, bytes, int] | None = None) -> bytes:
         """PutRequest to PutResponse. Raises LeaseNotFound, KeyNotFound.
 
-        A caller that has parsed the request passes it in `read` with its key and lease: a field access costs 0.05 us.
+        A caller that has parsed the request passes it in `parsed` with its key and lease: a field access costs 0.05 us.
         """
-        if read is None:
+        if parsed is None:
             message = PutRequest.FromString(request)
             key = message.key
             lease = message.lease
         else:
-            message, key, lease = read
-        keyspace = self.keyspace
+            message, key, lease = parsed
+        mvcc = self.mvcc
         if message.ignore_value or message.ignore_lease:
-            check_put(keyspace, message)
-            value, lease = put_values(keyspace, message)
+            check_put(mvcc, message)
+            value, lease = resolve_put_values(mvcc, message)
         else:
-            if lease and not keyspace.leases.exists(lease):
+            if lease and not mvcc.leases.exists(lease):
                 raise ApiError(errors.LEASE_NOT_FOUND)
             value = message.value
-        revision = keyspace.revision + 1
-        previous = keyspace.current.get(key)
-        kv = keyspace.put(key, value, lease, revision, 0, previous)
-        keyspace.revision = revision
+        revision = mvcc.revision + 1
+        previous = mvcc.current.get(key)
+        kv = mvcc.put(key, value, lease, revision, 0, previous)
+        mvcc.revision = revision
         self._events.append((revision, [(False, key, kv, None if previous is None else previous[0])]))
         if message.prev_kv:
-            return self._headers.full(revision) + prev_kv_field(keyspace, message, previous)
+            return self._headers.full(revision) + prev_kv_field(mvcc, message, previous)
         return self._headers.full(revision)
 
     def delete_range(self, request: bytes) -> bytes:
         """DeleteRangeRequest to DeleteRangeResponse."""
-        writing = WriteTxn(self.keyspace)
-        body = delete_body(writing, DeleteRangeRequest.FromString(request))
-        self._finish(writing)
+        txn = WriteTxn(self.mvcc)
+        body = execute_delete_range(txn, DeleteRangeRequest.FromString(request))
+        self._record_events(txn)
         return self.header() + body
 
     def txn(self, request: bytes) -> bytes:
-        """TxnRequest to TxnResponse, for read-only ones too. Raises what the checks of its path raise, see `plan`."""
-        path = plan(self.keyspace, TxnRequest.FromString(request))
-        writing = WriteTxn(self.keyspace)
-        body = execute(self.keyspace, path, writing)
-        self._finish(writing)
+        """TxnRequest to TxnResponse, for read-only ones too. Raises what the checks of its path raise, see
+        `plan_txn`."""
+        path = plan_txn(self.mvcc, TxnRequest.FromString(request))
+        txn = WriteTxn(self.mvcc)
+        body = execute_txn(self.mvcc, path, txn)
+        self._record_events(txn)
         return self.header() + body
 
     def guarded_put(self, fields: GuardedPut) -> bytes | None:
         """The TxnResponse if the put succeeds; otherwise None, and `txn` gives the response or the error."""
         key, mod_revision, value, lease = fields
-        keyspace = self.keyspace
-        previous = keyspace.current.get(key)
-        if mod_revision != (0 if previous is None else previous[2]) or (lease and not keyspace.leases.exists(lease)):
+        mvcc = self.mvcc
+        previous = mvcc.current.get(key)
+        if mod_revision != (0 if previous is None else previous[2]) or (lease and not mvcc.leases.exists(lease)):
             return None
-        revision = keyspace.revision + 1
-        kv = keyspace.put(key, value, lease, revision, 0, previous)
-        keyspace.revision = revision
+        revision = mvcc.revision + 1
+        kv = mvcc.put(key, value, lease, revision, 0, previous)
+        mvcc.revision = revision
         self._events.append((revision, [(False, key, kv, None if previous is None else previous[0])]))
-        return self._headers.put_in_txn(revision)
+        return self._headers.put_txn_response(revision)
 
     def delete_keys(self, keys: Iterable[bytes]) -> bool:
         """Deletes the existing keys in one transaction, in the given order; returns whether any existed.
 
         Used to revoke a lease, whose keys are sorted (L20).
         """
-        writing = WriteTxn(self.keyspace)
+        txn = WriteTxn(self.mvcc)
         for key in keys:
-            entry = self.keyspace.current.get(key)
+            entry = self.mvcc.current.get(key)
             if entry is not None:
-                writing.delete_entries([key], [entry])
-        self._finish(writing)
-        return writing.sub > 0
+                txn.delete_entries([key], [entry])
+        self._record_events(txn)
+        return txn.sub > 0
 
     def compact(self, request: bytes) -> bytes:
         """CompactionRequest to CompactionResponse, when scheduled; `compaction.step` deletes, later.
@@ -229,38 +243,38 @@ class Store:
 
     def compact_to(self, revision: int, *, may_hash: bool = True) -> None:
         """See `compact`."""
-        if revision <= self.keyspace.compacted_revision:
+        if revision <= self.mvcc.compacted_revision:
             raise ApiError(errors.COMPACTED)
-        if revision > self.keyspace.revision:
+        if revision > self.mvcc.revision:
             raise ApiError(errors.FUTURE_REV)
-        keys = len(self.keyspace.current.index)
-        hashed = self.hashes_compactions or (keys <= HASHED_KEYS and self.keyspace.live_bytes <= HASHED_BYTES)
+        keys = len(self.mvcc.current.index)
+        hashed = self.hashes_compactions or (keys <= MAX_HASHED_KEYS and self.mvcc.live_bytes <= MAX_HASHED_BYTES)
         self.compaction.schedule(revision, hashed=hashed and may_hash, retained_rows=keys + self.revision - revision)
-        self.keyspace.compacted_revision = revision
+        self.mvcc.compacted_revision = revision
 
     def replay(self, revisions: list[Revision]) -> None:
         """Writes a source's revisions, which `plan_replay` has checked."""
-        for txn in replay(self.keyspace, revisions):
-            self._finish(txn)
+        for txn in replay(self.mvcc, revisions):
+            self._record_events(txn)
 
-    def _finish(self, writing: WriteTxn) -> None:
-        if writing.changes:
-            self._events.append((writing.main, writing.changes))
+    def _record_events(self, txn: WriteTxn) -> None:
+        if txn.changes:
+            self._events.append((txn.main, txn.changes))
 
     def commit(self, cursor: Cursor) -> None:
         """Write everything since the last commit, and the cursor, atomically.
 
         Raises the database's error; then nothing is lost, and the call can be repeated.
         """
-        self.database.commit(self._stage(cursor))
-        self.keyspace.committed_revision = self.keyspace.revision
+        self.database.commit(self._stage_position(cursor))
+        self.mvcc.committed_revision = self.mvcc.revision
         self.cursor = cursor
 
-    def _stage(self, cursor: Cursor) -> Position:
-        keyspace = self.keyspace
-        row_bytes = keyspace.history_bytes + keyspace.live_bytes
-        self.database.pending[LIVE_BYTES] = _LIVE_BYTES.pack(keyspace.revision, row_bytes, keyspace.live_bytes)
-        return Position(cursor, keyspace.revision, row_bytes)
+    def _stage_position(self, cursor: Cursor) -> Position:
+        mvcc = self.mvcc
+        row_bytes = mvcc.history_bytes + mvcc.live_bytes
+        self.database.pending[LIVE_BYTES] = _LIVE_BYTES.pack(mvcc.revision, row_bytes, mvcc.live_bytes)
+        return Position(cursor, mvcc.revision, row_bytes)
 
     def take_events(self) -> list[Event]:
         """The events of every revision since the last call, in order."""
@@ -270,31 +284,31 @@ class Store:
 
     def load_previous(self, events: list[Event]) -> None:
         """Replaces the pointers among the previous values with their KeyValues. Call it before compaction continues."""
-        for _ in load_previous(events, View(self.database)):
+        for _ in load_previous(events, HistoryView(self.database)):
             pass
 
     # --- reads -------------------------------------------------------------------------------------------------------
 
     def range(self, request: bytes) -> bytes:
         """RangeRequest to RangeResponse, in one step. Raises FutureRev, Compacted."""
-        key = lone_key(request)
+        key = decode_single_key(request)
         if key is not None:
             return self.get(key)
-        return range_at_once(self.keyspace, RangeRequest.FromString(request), self.header())
+        return execute_range(self.mvcc, RangeRequest.FromString(request), self.header())
 
     def get(self, key: bytes) -> bytes:
         """The RangeResponse for one key."""
-        keyspace = self.keyspace
-        entry = keyspace.current.get(key)
+        mvcc = self.mvcc
+        entry = mvcc.current.get(key)
         if entry is None:
-            return self._headers.full(keyspace.revision)
+            return self._headers.full(mvcc.revision)
         kv = entry[0]
         if kv[0] == POINTER:
-            kv = keyspace.current.load(kv)
+            kv = mvcc.current.load(kv)
         size = len(kv)
         return b"".join(
             (
-                self._headers.full(keyspace.revision),
+                self._headers.full(mvcc.revision),
                 b"\x12",
                 VARINT[size] if size < SHORT else varint(size),
                 kv,
@@ -307,36 +321,36 @@ class Store:
 
         The request need not be checked: raises DecodeError, EmptyKey, InvalidSortOption (P7, R1, R2), too.
         """
-        key = lone_key(request)
+        key = decode_single_key(request)
         if key is not None:
             return self.get(key)
         message = RangeRequest.FromString(request)
         check_range(message)
-        read = RangeRead(self.keyspace, message, self.header())
+        read = RangeRead(self.mvcc, message, self.header())
         if read.rows <= SMALL_ROWS and (response := read.step(ALL_ROWS)) is not None:
             return response
         return read
 
     def begin_range_stream(self, request: bytes, max_request_bytes: int) -> RangeStream:
         """RangeRequest to RangeStreamResponses, one by one. Raises FutureRev, Compacted."""
-        return RangeStream(self.keyspace, self._headers, RangeRequest.FromString(request), max_request_bytes)
+        return RangeStream(self.mvcc, self._headers, RangeRequest.FromString(request), max_request_bytes)
 
     def begin_hash_kv(self, request: bytes) -> SlicedRead:
         """HashKVRequest to HashKVResponse. Raises FutureRev, Compacted (H6)."""
         revision = HashKVRequest.FromString(request).revision
         stored = self.compaction.hash_of(revision) if revision > 0 else None
         if stored is not None:
-            return _Ready(self.header() + stored.body())
-        if revision > self.keyspace.committed_revision:
+            return _CompletedRead(self.header() + stored.response_body())
+        if revision > self.mvcc.committed_revision:
             raise ApiError(errors.FUTURE_REV)
-        if 0 < revision < self.keyspace.compacted_revision:
+        if 0 < revision < self.mvcc.compacted_revision:
             raise ApiError(errors.COMPACTED)
-        asked = revision or self.keyspace.committed_revision
-        return _Hashing(self.header(), HashRun(self.database, asked, self.keyspace.compacted_revision))
+        hash_revision = revision or self.mvcc.committed_revision
+        return _HashRead(self.header(), HashRun(self.database, hash_revision, self.mvcc.compacted_revision))
 
     def begin_hash(self) -> SlicedRead:
         """HashResponse: over the whole storage."""
-        return _Hashing(self.header(), StorageHash(self.database))
+        return _HashRead(self.header(), StorageHash(self.database))
 
     def history(self, from_revision: int, **options: Any) -> tuple[list[Event], int]:
         """Runs `history_steps` to completion."""
@@ -361,15 +375,15 @@ class Store:
         return read_history(
             self.database,
             from_revision,
-            self.keyspace.revision,
-            self.keyspace.compacted_revision,
+            self.mvcc.revision,
+            self.mvcc.compacted_revision,
             max_rows=max_rows,
             max_bytes=max_bytes,
             ranges=ranges,
             want_prev=want_prev,
         )
 
-    # --- figures -----------------------------------------------------------------------------------------------------
+    # --- sizes -------------------------------------------------------------------------------------------------------
 
     def sizes(self) -> tuple[int, int]:
         """dbSize and dbSizeInUse in bytes.
@@ -378,10 +392,10 @@ class Store:
         with its key and revision; the quota applies to it.
         """
         size_bytes = self.database.size_bytes
-        kept_bytes = max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
+        retained_bytes = max(0, self.mvcc.history_bytes - self.compaction.freed_bytes)
         if self.v2 is not None:
-            kept_bytes += self.v2.size_bytes
-        return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, kept_bytes)
+            retained_bytes += self.v2.size_bytes
+        return EMPTY_BYTES + size_bytes, EMPTY_BYTES + min(size_bytes, retained_bytes)
 
     def close(self) -> None:
         """Closes the database and discards uncommitted writes, which the WAL has. Release all sliced reads first."""
@@ -395,8 +409,10 @@ class NamedStore(Store):
     database: PrefixedDatabase
 
     def __init__(self, root: Store, keyspace_id: int, leases: Leases, pool: CachePool) -> None:
-        super().__init__(PrefixedDatabase(root.database, keyspace_id), leases, root._headers.identity, cache_bytes=pool)
-        self.keyspace.deltas = Deltas(self.database, root.keyspace.deltas)
+        super().__init__(
+            PrefixedDatabase(root.database, keyspace_id), leases, root._headers.header_fields, cache_bytes=pool
+        )
+        self.mvcc.deltas = DeltaCache(self.database, root.mvcc.deltas)
         self.hashes_compactions = root.hashes_compactions
         self._staged = self.database.position
         self.follow_term(root)
@@ -407,42 +423,42 @@ class NamedStore(Store):
 
     def before_commit(self) -> None:
         """Adds the writes to the root's batch."""
-        self._staged = self._stage(self.cursor)
-        self.database.stage(self._staged)
+        self._staged = self._stage_position(self.cursor)
+        self.database.stage_position(self._staged)
         self.database.copy_pending()
 
     def after_commit(self) -> None:
         """The root's commit has succeeded."""
         self.database.pending = {}
         self.database.position = self._staged
-        self.keyspace.committed_revision = self.keyspace.revision
+        self.mvcc.committed_revision = self.mvcc.revision
 
     def sizes(self) -> tuple[int, int]:
         """Both count rows, because files cannot be attributed to a keyspace."""
-        size_bytes = EMPTY_BYTES + max(0, self.keyspace.history_bytes - self.compaction.freed_bytes)
+        size_bytes = EMPTY_BYTES + max(0, self.mvcc.history_bytes - self.compaction.freed_bytes)
         return size_bytes, size_bytes
 
 
-def _live_keys(database: Database) -> tuple[list[bytes], int]:
+def _load_live_keys(database: Database) -> tuple[list[bytes], int]:
     """All live keys and the total size of their rows.
 
     Earlier releases do not maintain that total, so the stored one may be stale.
     """
     position = database.position
-    known = database.get(LIVE_BYTES)
-    if known is not None:
-        revision, row_bytes, live_bytes = _LIVE_BYTES.unpack(known)
+    stored_total = database.get(LIVE_BYTES)
+    if stored_total is not None:
+        revision, row_bytes, live_bytes = _LIVE_BYTES.unpack(stored_total)
         if (revision, row_bytes) == (position.revision, position.row_bytes):
             return [row[1:] for row in database.keys(CURRENT, CURRENT_END)], live_bytes
     keys = []
     live_bytes = 0
-    for row, kv in database.committed(CURRENT, CURRENT_END):
+    for row, kv in database.scan_committed(CURRENT, CURRENT_END):
         keys.append(row[1:])
-        live_bytes += len(row) + size_of(kv)
+        live_bytes += len(row) + kv_size(kv)
     return keys, live_bytes
 
 
-def lone_key(request: bytes) -> bytes | None:
+def decode_single_key(request: bytes) -> bytes | None:
     """The key of a RangeRequest that has only a short key and, optionally, `serializable`.
 
     This most common request is decoded directly in 0.25 us; parsing it and reading 13 fields costs 1.2 us.

@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.keyspace import Keyspace, interval
-from kvorum.node.apply.mvcc.message import Headers, key_of, repeated, strip_value
+from kvorum.node.apply.mvcc.message import HeaderEncoder, encode_repeated, key_of, strip_value
 from kvorum.node.apply.mvcc.past import PastRange
 from kvorum.node.apply.mvcc.ranges import ALL_ROWS, SORT_KEYS, check_revision, key_values
+from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.varint import varint
@@ -31,19 +31,19 @@ class RangeStream:
     """
 
     __slots__ = (
-        "_at",
         "_chunk",
         "_chunk_bytes",
         "_chunk_rows",
         "_count",
         "_end",
+        "_header_revision",
         "_headers",
-        "_keyspace",
-        "_left",
         "_max_request_bytes",
+        "_mvcc",
         "_past",
+        "_read_revision",
+        "_remaining",
         "_request",
-        "_revision",
         "_sort_key",
         "_sorted",
         "_sorted_chunks",
@@ -52,18 +52,18 @@ class RangeStream:
         "done",
     )
 
-    def __init__(self, keyspace: Keyspace, headers: Headers, request: RangeRequest, max_request_bytes: int) -> None:
+    def __init__(self, mvcc: MvccState, headers: HeaderEncoder, request: RangeRequest, max_request_bytes: int) -> None:
         """Raises FutureRev and Compacted."""
-        check_revision(keyspace, request.revision)
-        self._keyspace = keyspace
+        check_revision(mvcc, request.revision)
+        self._mvcc = mvcc
         self._headers = headers
         self._request = request
         self._max_request_bytes = max_request_bytes
-        self._revision = keyspace.revision
-        self._at = request.revision if request.revision > 0 else self._revision
-        self._start, self._end = interval(request.key, request.range_end)
+        self._header_revision = mvcc.revision
+        self._read_revision = request.revision if request.revision > 0 else self._header_revision
+        self._start, self._end = key_interval(request.key, request.range_end)
         self._count = -1
-        self._left = 0
+        self._remaining = 0
         # A negative limit sends everything in one message (RS9).
         self._chunk_rows = ALL_ROWS if request.limit < 0 else _FIRST_ROWS
         self._chunk: list[bytes] = []
@@ -79,47 +79,47 @@ class RangeStream:
         """Processes up to `rows` rows; returns a RangeStreamResponse once one is complete. Raises Compacted (RS11)."""
         assert not self.done
         if self._sorted is None:
-            if self._source is None and not self._open(rows):
+            if self._source is None and not self._open_source(rows):
                 return None
-            if self._sort_key is not None and not self._gather(rows):
+            if self._sort_key is not None and not self._buffer_for_sort(rows):
                 return None
         source = self._sorted or self._source
         assert source is not None
-        wanted = min(self._chunk_rows, self._left)
+        needed = min(self._chunk_rows, self._remaining)
         keys_only = self._request.keys_only
         keep_lease = self._request.sort_target == RangeRequest.VALUE
         slice_bytes = 0
-        for stored in islice(source, min(wanted - len(self._chunk), rows)):
+        for stored in islice(source, min(needed - len(self._chunk), rows)):
             kv = strip_value(stored, keep_lease=keep_lease) if keys_only else stored
             self._chunk.append(kv)
             self._chunk_bytes += len(kv)
             if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and self._chunk_rows < ALL_ROWS:
                 self._chunk_rows = len(self._chunk)
-                return self._message()
+                return self._take_message()
             slice_bytes += len(stored)
             if slice_bytes > _MESSAGE_BYTES:
                 break
-        if len(self._chunk) < wanted:
+        if len(self._chunk) < needed:
             assert slice_bytes, "the range has fewer rows than were counted"
             return None
-        return self._message()
+        return self._take_message()
 
-    def _gather(self, rows: int) -> bool:
+    def _buffer_for_sort(self, rows: int) -> bool:
         """Buffers up to `rows` rows for sorting, limit + 1 in total if limited. Returns True when done."""
         assert self._source is not None and self._sort_key is not None
         limit = self._request.limit
-        wanted = min(self._count, limit + 1) if limit > 0 else self._count
-        if self._left == 0:
-            wanted = 0
-        wanted -= sum(map(len, self._sorted_chunks))
-        kvs = list(islice(self._source, min(wanted, rows)))
+        needed = min(self._count, limit + 1) if limit > 0 else self._count
+        if self._remaining == 0:
+            needed = 0
+        needed -= sum(map(len, self._sorted_chunks))
+        kvs = list(islice(self._source, min(needed, rows)))
         if kvs:
             self._start = key_of(kvs[-1]) + b"\0"
             sort_key = self._sort_key
             self._sorted_chunks.append(
                 sorted([(sort_key(KeyValue.FromString(kv)), kv) for kv in kvs], key=itemgetter(0))
             )
-        if wanted > rows:
+        if needed > rows:
             return False
         self._source = None
         self._sorted = map(itemgetter(1), merge(*self._sorted_chunks, key=itemgetter(0)))
@@ -132,51 +132,51 @@ class RangeStream:
         if self._chunk:
             self._start = key_of(self._chunk[-1]) + b"\0"
 
-    def _open(self, rows: int) -> bool:
-        keyspace = self._keyspace
-        if self._at == keyspace.revision:
-            first, last = keyspace.current.ranks(self._start, self._end)
-            self._counted(last - first)
-            self._source = key_values(keyspace, self._request, keyspace.current.scan(first, last))
+    def _open_source(self, rows: int) -> bool:
+        mvcc = self._mvcc
+        if self._read_revision == mvcc.revision:
+            first, last = mvcc.current.index_bounds(self._start, self._end)
+            self._set_count(last - first)
+            self._source = key_values(mvcc, self._request, mvcc.current.scan(first, last))
             return True
         if self._past is None:
-            if self._at < keyspace.compacted_revision:
+            if self._read_revision < mvcc.compacted_revision:
                 raise ApiError(errors.COMPACTED)
-            self._past = PastRange(keyspace, self._start, self._end, self._at, ALL_ROWS, rows)
+            self._past = PastRange(mvcc, self._start, self._end, self._read_revision, ALL_ROWS, rows)
         if not self._past.advance(rows):
             return False
-        self._counted(self._past.count())
-        self._source = key_values(keyspace, self._request, self._past.stored(ALL_ROWS))
+        self._set_count(self._past.count())
+        self._source = key_values(mvcc, self._request, self._past.stored_rows(ALL_ROWS))
         self._past = None
         return True
 
-    def _counted(self, count: int) -> None:
+    def _set_count(self, count: int) -> None:
         if self._count >= 0:
             return  # reopened: the remaining count is known
         self._count = count
         limit = self._request.limit
-        self._left = 0 if self._request.count_only else min(count, limit) if limit > 0 else count
+        self._remaining = 0 if self._request.count_only else min(count, limit) if limit > 0 else count
 
-    def _message(self) -> bytes:
+    def _take_message(self) -> bytes:
         chunk = self._chunk
         self._chunk = []
         self._chunk_bytes = 0
-        self._left -= len(chunk)
+        self._remaining -= len(chunk)
         if chunk:
             self._start = key_of(chunk[-1]) + b"\0"
-        body = repeated(b"\x12", chunk)
+        body = encode_repeated(b"\x12", chunk)
         if self._chunk_rows < ALL_ROWS:
             if len(body) < self._max_request_bytes // 2:
                 self._chunk_rows *= 2
             elif len(body) > self._max_request_bytes * 2:
                 self._chunk_rows = max(1, self._chunk_rows // 2)
-        if self._left == 0:
+        if self._remaining == 0:
             self.done = True
             self.release()
             more = 0 < self._request.limit < self._count and not self._request.count_only
             body = b"".join(
                 (
-                    self._headers.full(self._revision),
+                    self._headers.full(self._header_revision),
                     body,
                     b"\x18\x01" if more else b"",
                     b" " + varint(self._count) if self._count else b"",

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.mvcc.current import Entry, entry_of
-from kvorum.node.apply.mvcc.keyspace import Change, Keyspace, interval
-from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, Headers, repeated
-from kvorum.node.apply.mvcc.ranges import range_at_once
+from kvorum.node.apply.mvcc.current import Entry, parse_entry
+from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_repeated
+from kvorum.node.apply.mvcc.ranges import execute_range
+from kvorum.node.apply.mvcc.state import Change, MvccState, key_interval
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvorum.pb.varint import varint
@@ -30,7 +30,7 @@ _LEASE: Final = Compare.CompareTarget.LEASE
 # The values of an absent key in a compare (T13, T14).
 _ABSENT: Final[Entry] = (b"", 0, 0, 0, 0)
 # Deleting up to this many keys uses cached point lookups; above it one scan is cheaper.
-_LOOK_UPS: Final = 4
+_MAX_POINT_LOOKUPS: Final = 4
 
 
 class TxnPath(NamedTuple):
@@ -43,11 +43,11 @@ class TxnPath(NamedTuple):
 class WriteTxn:
     """One write transaction: its revision, its next sub revision, and the changes it makes."""
 
-    __slots__ = ("_before", "_keyspace", "changes", "main", "sub")
+    __slots__ = ("_before", "_mvcc", "changes", "main", "sub")
 
-    def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace = keyspace
-        self.main = keyspace.revision + 1
+    def __init__(self, mvcc: MvccState) -> None:
+        self._mvcc = mvcc
+        self.main = mvcc.revision + 1
         self.sub = 0
         self.changes: list[Change] = []
         # Each key's row before the transaction: the prev_kv of events for a key written twice (WE10).
@@ -55,55 +55,55 @@ class WriteTxn:
 
     def put(self, key: bytes, value: bytes, lease: int) -> Entry | None:
         """Writes a key; returns its previous entry."""
-        previous = self._keyspace.current.get(key)
-        kv = self._keyspace.put(key, value, lease, self.main, self.sub, previous)
-        self._changed(False, key, kv, previous)
+        previous = self._mvcc.current.get(key)
+        kv = self._mvcc.put(key, value, lease, self.main, self.sub, previous)
+        self._record_change(False, key, kv, previous)
         return previous
 
     def delete(self, key: bytes, range_end: bytes, *, prev_kv: bool) -> tuple[int, list[bytes]]:
         """Deletes a range in key order (D3); returns the count and, with `prev_kv`, the KeyValues."""
-        current = self._keyspace.current
-        start, end = interval(key, range_end)
-        first, last = current.ranks(start, end)
+        current = self._mvcc.current
+        start, end = key_interval(key, range_end)
+        first, last = current.index_bounds(start, end)
         if first == last:
             return 0, []
         keys: list[bytes] = current.index[first:last]
-        if len(keys) <= _LOOK_UPS:
+        if len(keys) <= _MAX_POINT_LOOKUPS:
             entries = [entry for key in keys if (entry := current.get(key)) is not None]
         else:
-            entries = list(map(entry_of, current.scan(first, last)))
+            entries = list(map(parse_entry, current.scan(first, last)))
         self.delete_entries(keys, entries)
         return len(keys), list(current.load_all(entry[0] for entry in entries)) if prev_kv else []
 
     def delete_entries(self, keys: list[bytes], entries: list[Entry]) -> None:
         """Delete live keys, given with their entries."""
         for key, entry in zip(keys, entries, strict=True):
-            self._changed(True, key, self._keyspace.delete(key, entry, self.main, self.sub), entry)
+            self._record_change(True, key, self._mvcc.delete(key, entry, self.main, self.sub), entry)
 
-    def _changed(self, is_delete: bool, key: bytes, kv: bytes, previous: Entry | None) -> None:
+    def _record_change(self, is_delete: bool, key: bytes, kv: bytes, previous: Entry | None) -> None:
         before = self._before.setdefault(key, None if previous is None else previous[0])
         self.changes.append((is_delete, key, kv, before))
         self.sub += 1
         # From the first write on, reads of this transaction show its revision (T25).
-        self._keyspace.revision = self.main
+        self._mvcc.revision = self.main
 
 
-def plan(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
+def plan_txn(mvcc: MvccState, request: TxnRequest) -> TxnPath:
     """Evaluates the compares and validates every operation on the chosen path.
 
     Raises the first error: LeaseNotFound or KeyNotFound for a put, FutureRev or Compacted for a range.
     """
-    path = _resolve(keyspace, request)
+    path = _resolve(mvcc, request)
     for operation in _operations(path):
         if isinstance(operation, PutRequest):
-            check_put(keyspace, operation)
+            check_put(mvcc, operation)
         elif isinstance(operation, RangeRequest):
-            _check_range(keyspace, operation.revision)
+            _check_range(mvcc, operation.revision)
     return path
 
 
-def _resolve(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
-    succeeded = all(holds(keyspace, compare) for compare in request.compare)
+def _resolve(mvcc: MvccState, request: TxnRequest) -> TxnPath:
+    succeeded = all(compare_holds(mvcc, compare) for compare in request.compare)
     steps: list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath] = []
     for operation in request.success if succeeded else request.failure:
         match operation.WhichOneof("request"):
@@ -114,7 +114,7 @@ def _resolve(keyspace: Keyspace, request: TxnRequest) -> TxnPath:
             case "request_delete_range":
                 steps.append(operation.request_delete_range)
             case "request_txn":
-                steps.append(_resolve(keyspace, operation.request_txn))
+                steps.append(_resolve(mvcc, operation.request_txn))
             case None:
                 raise ApiError(errors.KEY_NOT_FOUND)
     return TxnPath(succeeded, steps)
@@ -128,45 +128,45 @@ def _operations(path: TxnPath) -> Iterator[PutRequest | RangeRequest | DeleteRan
             yield step
 
 
-def check_put(keyspace: Keyspace, request: PutRequest) -> None:
+def check_put(mvcc: MvccState, request: PutRequest) -> None:
     """Raise LeaseNotFound, then KeyNotFound (PU1)."""
-    if request.lease and not keyspace.leases.exists(request.lease):
+    if request.lease and not mvcc.leases.exists(request.lease):
         raise ApiError(errors.LEASE_NOT_FOUND)
-    if (request.ignore_value or request.ignore_lease) and keyspace.current.get(request.key) is None:
+    if (request.ignore_value or request.ignore_lease) and mvcc.current.get(request.key) is None:
         raise ApiError(errors.KEY_NOT_FOUND)
 
 
-def _check_range(keyspace: Keyspace, revision: int) -> None:
+def _check_range(mvcc: MvccState, revision: int) -> None:
     # Unlike in a standalone Range, a negative revision does not mean the current one (T22).
     if revision == 0:
         return
-    if revision > keyspace.revision:
+    if revision > mvcc.revision:
         raise ApiError(errors.FUTURE_REV)
-    if revision < keyspace.compacted_revision:
+    if revision < mvcc.compacted_revision:
         raise ApiError(errors.COMPACTED)
 
 
-def holds(keyspace: Keyspace, compare: Compare) -> bool:
+def compare_holds(mvcc: MvccState, compare: Compare) -> bool:
     """Whether a compare holds now; over a range, for every key in it (T13 to T18)."""
     if not compare.range_end:
-        entry = keyspace.current.get(compare.key)
-        return _entry_holds(keyspace, compare, entry) if entry is not None else _absent_holds(keyspace, compare)
-    start, end = interval(compare.key, compare.range_end)
-    first, last = keyspace.current.ranks(start, end)
+        entry = mvcc.current.get(compare.key)
+        return _entry_holds(mvcc, compare, entry) if entry is not None else _absent_holds(mvcc, compare)
+    start, end = key_interval(compare.key, compare.range_end)
+    first, last = mvcc.current.index_bounds(start, end)
     if first == last:
-        return _absent_holds(keyspace, compare)
-    return all(_entry_holds(keyspace, compare, entry_of(stored)) for stored in keyspace.current.scan(first, last))
+        return _absent_holds(mvcc, compare)
+    return all(_entry_holds(mvcc, compare, parse_entry(stored)) for stored in mvcc.current.scan(first, last))
 
 
-def _absent_holds(keyspace: Keyspace, compare: Compare) -> bool:
-    return compare.target != _VALUE and _entry_holds(keyspace, compare, _ABSENT)
+def _absent_holds(mvcc: MvccState, compare: Compare) -> bool:
+    return compare.target != _VALUE and _entry_holds(mvcc, compare, _ABSENT)
 
 
-def _entry_holds(keyspace: Keyspace, compare: Compare, entry: Entry) -> bool:
+def _entry_holds(mvcc: MvccState, compare: Compare, entry: Entry) -> bool:
     # A target of another union member reads as 0 or empty (T16); an unknown target compares as equal (T17).
     target = compare.target
     if target == _VALUE:
-        value = KeyValue.FromString(keyspace.current.load(entry[0])).value
+        value = KeyValue.FromString(mvcc.current.load(entry[0])).value
         return _result_holds(compare.result, (value > compare.value) - (value < compare.value))
     if target == _MOD:
         difference = entry[2] - compare.mod_revision
@@ -193,57 +193,57 @@ def _result_holds(result: int, difference: int) -> bool:
     return True  # an unknown result (T17)
 
 
-def put_values(keyspace: Keyspace, request: PutRequest) -> tuple[bytes, int]:
+def resolve_put_values(mvcc: MvccState, request: PutRequest) -> tuple[bytes, int]:
     """The value and lease that a put writes, resolving ignore_value and ignore_lease (PU2 to PU4).
 
     A key deleted earlier in the same transaction has neither.
     """
-    previous = keyspace.current.get(request.key)
+    previous = mvcc.current.get(request.key)
     value = request.value
     lease = request.lease
     if request.ignore_value:
-        value = b"" if previous is None else KeyValue.FromString(keyspace.current.load(previous[0])).value
+        value = b"" if previous is None else KeyValue.FromString(mvcc.current.load(previous[0])).value
     if request.ignore_lease:
         lease = 0 if previous is None else previous[4]
     return value, lease
 
 
-def execute(keyspace: Keyspace, path: TxnPath, writing: WriteTxn) -> bytes:
+def execute_txn(mvcc: MvccState, path: TxnPath, txn: WriteTxn) -> bytes:
     """Run the operations of a checked path; returns the TxnResponse without its header."""
     parts = [b"\x10\x01"] if path.succeeded else []
     for step in path.steps:
         if isinstance(step, PutRequest):
-            tag, body = b"\x12", _put(keyspace, step, writing)
+            tag, body = b"\x12", _put(mvcc, step, txn)
         elif isinstance(step, RangeRequest):
-            tag, body = b"\n", range_at_once(keyspace, step, Headers.inner(keyspace.revision))
+            tag, body = b"\n", execute_range(mvcc, step, HeaderEncoder.inner(mvcc.revision))
         elif isinstance(step, DeleteRangeRequest):
-            deleted = delete_body(writing, step)
-            tag, body = b"\x1a", Headers.inner(keyspace.revision) + deleted
+            deleted = execute_delete_range(txn, step)
+            tag, body = b"\x1a", HeaderEncoder.inner(mvcc.revision) + deleted
         else:
-            tag, body = b'"', INNER_TXN_HEADER + execute(keyspace, step, writing)
+            tag, body = b'"', INNER_TXN_HEADER + execute_txn(mvcc, step, txn)
         operation = tag + varint(len(body)) + body
         parts += (b"\x1a", varint(len(operation)), operation)
     return b"".join(parts)
 
 
-def _put(keyspace: Keyspace, request: PutRequest, writing: WriteTxn) -> bytes:
+def _put(mvcc: MvccState, request: PutRequest, txn: WriteTxn) -> bytes:
     key = request.key
     if request.ignore_value or request.ignore_lease:
-        value, lease = put_values(keyspace, request)
+        value, lease = resolve_put_values(mvcc, request)
     else:
         value, lease = request.value, request.lease
-    previous = writing.put(key, value, lease)
-    return Headers.inner(writing.main) + prev_kv_field(keyspace, request, previous)
+    previous = txn.put(key, value, lease)
+    return HeaderEncoder.inner(txn.main) + prev_kv_field(mvcc, request, previous)
 
 
-def prev_kv_field(keyspace: Keyspace, request: PutRequest, previous: Entry | None) -> bytes:
+def prev_kv_field(mvcc: MvccState, request: PutRequest, previous: Entry | None) -> bytes:
     """Field 2 of a PutResponse: the previous KeyValue, if requested and present (PU7)."""
     if not request.prev_kv or previous is None:
         return b""
-    return repeated(b"\x12", [keyspace.current.load(previous[0])])
+    return encode_repeated(b"\x12", [mvcc.current.load(previous[0])])
 
 
-def delete_body(writing: WriteTxn, request: DeleteRangeRequest) -> bytes:
+def execute_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> bytes:
     """Delete, and return the DeleteRangeResponse without its header."""
-    deleted, prev_kvs = writing.delete(request.key, request.range_end, prev_kv=request.prev_kv)
-    return (b"\x10" + varint(deleted) if deleted else b"") + repeated(b"\x1a", prev_kvs)
+    deleted, prev_kvs = txn.delete(request.key, request.range_end, prev_kv=request.prev_kv)
+    return (b"\x10" + varint(deleted) if deleted else b"") + encode_repeated(b"\x1a", prev_kvs)

@@ -1,6 +1,6 @@
 """Serves LeaseKeepAlive and LeaseTimeToLive in the leader's apply process, which tracks lease expiry.
 
-Other members respond with ELSEWHERE, and the front forwards the request to the leader. There it may wait for the first
+Other members respond with NOT_LEADER, and the front forwards the request to the leader. There it may wait for the first
 entry of the term, for a quorum to confirm leadership, for a revocation in flight or, if the lease is unknown, for
 grants made through other members.
 """
@@ -16,10 +16,10 @@ from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.lessor import NOT_PRIMARY, WAIT
 from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.apply.outbox import Outbox, Reader
+from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import ReadIndex
 from kvorum.node.apply.reads.sliced import ReadRequest
-from kvorum.node.links.requests import ELSEWHERE, Op, pack_read
+from kvorum.node.links.requests import NOT_LEADER, Op, pack_read
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
@@ -31,13 +31,13 @@ MAX_WAITING: Final = 100_000
 """Limit on waiting requests; further ones are rejected."""
 
 
-class _Waiting(NamedTuple):
-    reader: Reader
+class _LeaseRequest(NamedTuple):
+    requester: Requester
     sequence: int
     op: int
     body: bytes
-    until: float
-    asks: bytes
+    deadline: float
+    caller: bytes
     keyspace: KeyspaceMachine
 
 
@@ -47,107 +47,108 @@ class LeaseReads:
     def __init__(
         self,
         outbox: Outbox,
-        figures: ApplyMetrics,
+        metrics: ApplyMetrics,
         now: Callable[[], float],
         leadership: Leadership,
         read_index: ReadIndex,
         timeout_s: float,
     ) -> None:
         self._outbox = outbox
-        self._metrics = figures
+        self._metrics = metrics
         self._now = now
         self._leadership = leadership
         self._read_index = read_index
         self._timeout_s = timeout_s
-        self._waiting: list[_Waiting] = []
+        self._waiting: list[_LeaseRequest] = []
 
-    def keep_alive(self, ask: ReadRequest, *, is_current: bool) -> None:
+    def keep_alive(self, request: ReadRequest, *, is_current: bool) -> None:
         """Renews a lease. `is_current`: every grant that preceded the request is applied here.
 
         If a revocation is in flight, the response waits for it (L9). Raises DecodeError.
         """
-        self._keep_alive(self._with_deadline(ask), is_current)
+        self._try_keep_alive(self._with_deadline(request), is_current)
 
-    def time_to_live(self, ask: ReadRequest) -> None:
+    def time_to_live(self, request: ReadRequest) -> None:
         """Responds with a lease's remaining TTL. Raises DecodeError."""
-        self._time_to_live(self._with_deadline(ask))
+        self._try_time_to_live(self._with_deadline(request))
 
-    def _with_deadline(self, ask: ReadRequest) -> _Waiting:
-        reader, sequence, op, body, _, asks, _, keyspace = ask
-        return _Waiting(reader, sequence, op, body, self._now() + self._timeout_s, asks, keyspace)
+    def _with_deadline(self, request: ReadRequest) -> _LeaseRequest:
+        requester, sequence, op, body, _, caller, _, keyspace = request
+        return _LeaseRequest(requester, sequence, op, body, self._now() + self._timeout_s, caller, keyspace)
 
     @property
-    def waits(self) -> bool:
-        """Whether any request is waiting."""
+    def has_waiting(self) -> bool:
         return bool(self._waiting)
 
-    def retry(self) -> None:
+    def retry_waiting(self) -> None:
         """Retries all waiting requests, which may now succeed or time out."""
         waiting = self._waiting
         if not waiting:
             return
         self._waiting = []
-        for ask in waiting:
+        for request in waiting:
             try:  # permissions may have been revoked, or keys attached
-                ask.keyspace.check_read(ask.op, ask.asks, ask.body)
+                request.keyspace.check_read(request.op, request.caller, request.body)
             except ApiError as error:
-                self._outbox.fail(ask.reader, ask.sequence, *error.status)
+                self._outbox.fail(request.requester, request.sequence, *error.status)
                 continue
-            if ask.op == Op.LEASE_KEEP_ALIVE:
-                self._keep_alive(ask, False)
+            if request.op == Op.LEASE_KEEP_ALIVE:
+                self._try_keep_alive(request, False)
             else:
-                self._time_to_live(ask)
+                self._try_time_to_live(request)
 
-    def _keep_alive(self, ask: _Waiting, is_current: bool) -> None:
-        reader, sequence, _, body, until, asks, keyspace = ask
+    def _try_keep_alive(self, request: _LeaseRequest, is_current: bool) -> None:
+        requester, sequence, _, body, deadline, caller, keyspace = request
         lease_id = LeaseKeepAliveRequest.FromString(body).ID
-        header = ask.keyspace.store.header()  # before the renewal (L11)
+        header = request.keyspace.store.header()  # before the renewal (L11)
         now = self._now()
         try:
-            ttl_s = ask.keyspace.lessor.keep_alive(lease_id, now)
+            ttl_s = request.keyspace.lessor.keep_alive(lease_id, now)
         except ApiError:
-            self._wait_to_lead(ask, now)
+            self._wait_or_redirect(request, now)
             return
         if ttl_s == WAIT:
-            if now < until:
-                self._wait(ask)
+            if now < deadline:
+                self._wait(request)
             else:  # the front has timed out; retries must not accumulate here
-                self._outbox.fail(reader, sequence, *errors.TIMEOUT)
-        elif ttl_s or is_current or self._leadership.granted:
+                self._outbox.fail(requester, sequence, *errors.TIMEOUT)
+        elif ttl_s or is_current or self._leadership.has_read_grant:
             self._metrics.renewed_leases += ttl_s > 0
             reply = header + LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s).SerializeToString()
-            self._outbox.reply(reader, sequence, reply)
+            self._outbox.reply(requester, sequence, reply)
         elif not self._read_index.add(
-            reader, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=asks, address=keyspace.address), 0, now
+            requester, pack_read(Op.LEASE_KEEP_ALIVE, sequence, body, user=caller, address=keyspace.address), 0, now
         ):  # which first confirms that an unknown lease does not exist (L13)
-            self._outbox.fail(reader, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+            self._outbox.fail(requester, sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
 
-    def _time_to_live(self, ask: _Waiting) -> None:
-        request = LeaseTimeToLiveRequest.FromString(ask.body)
+    def _try_time_to_live(self, request: _LeaseRequest) -> None:
+        ttl_request = LeaseTimeToLiveRequest.FromString(request.body)
         now = self._now()
         try:
-            found = ask.keyspace.lessor.time_to_live(request.ID, now, keys=request.keys)
+            ttl = request.keyspace.lessor.time_to_live(ttl_request.ID, now, keys=ttl_request.keys)
         except ApiError:
-            self._wait_to_lead(ask, now)
+            self._wait_or_redirect(request, now)
             return
         response = LeaseTimeToLiveResponse(
-            ID=request.ID, TTL=found.ttl_s, grantedTTL=found.granted_ttl_s, keys=found.keys
+            ID=ttl_request.ID, TTL=ttl.ttl_s, grantedTTL=ttl.granted_ttl_s, keys=ttl.keys
         )
-        self._outbox.reply(ask.reader, ask.sequence, ask.keyspace.store.header() + response.SerializeToString())
+        self._outbox.reply(
+            request.requester, request.sequence, request.keyspace.store.header() + response.SerializeToString()
+        )
 
-    def _wait_to_lead(self, waiting: _Waiting, now: float) -> None:
+    def _wait_or_redirect(self, request: _LeaseRequest, now: float) -> None:
         """The lessor is not primary: waits if that is temporary, otherwise redirects or fails the request."""
-        if not self._leadership.leads:
-            self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
-        elif now < waiting.until:
-            self._wait(waiting)
-        elif isinstance(waiting.reader, bytes):  # a remote front retries at the current leader
-            self._outbox.fail(waiting.reader, waiting.sequence, ELSEWHERE, "")
+        if not self._leadership.is_leader:
+            self._outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
+        elif now < request.deadline:
+            self._wait(request)
+        elif isinstance(request.requester, bytes):  # a remote front retries at the current leader
+            self._outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
         else:  # leadership was not confirmed in time (L33)
-            self._outbox.fail(waiting.reader, waiting.sequence, *NOT_PRIMARY)
+            self._outbox.fail(request.requester, request.sequence, *NOT_PRIMARY)
 
-    def _wait(self, waiting: _Waiting) -> None:
+    def _wait(self, request: _LeaseRequest) -> None:
         if len(self._waiting) < MAX_WAITING:
-            self._waiting.append(waiting)
+            self._waiting.append(request)
         else:
-            self._outbox.fail(waiting.reader, waiting.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+            self._outbox.fail(request.requester, request.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)

@@ -26,7 +26,7 @@ def _with_header(query: Callable[[KeyspaceMachine, bytes], Message]) -> Query:
     return lambda keyspace, body: keyspace.store.header() + query(keyspace, body).SerializeToString()
 
 
-def _leases(keyspace: KeyspaceMachine, _body: bytes) -> Message:
+def _list_leases(keyspace: KeyspaceMachine, _body: bytes) -> Message:
     """The IDs of all leases known to this member (L18)."""
     return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in keyspace.lessor.leases()])
 
@@ -35,26 +35,26 @@ def _auth_status(keyspace: KeyspaceMachine, _body: bytes) -> Message:
     return AuthStatusResponse(enabled=keyspace.users.enabled, authRevision=keyspace.users.revision)
 
 
-def _user(keyspace: KeyspaceMachine, body: bytes) -> Message:
+def _get_user(keyspace: KeyspaceMachine, body: bytes) -> Message:
     return keyspace.users.roles_of(AuthUserGetRequest.FromString(body).name)
 
 
-def _role(keyspace: KeyspaceMachine, body: bytes) -> Message:
-    return keyspace.users.permissions_of(AuthRoleGetRequest.FromString(body).role)
+def _get_role(keyspace: KeyspaceMachine, body: bytes) -> Message:
+    return keyspace.users.role_permissions(AuthRoleGetRequest.FromString(body).role)
 
 
-def _password(keyspace: KeyspaceMachine, body: bytes) -> bytes:
+def _get_password_hash(keyspace: KeyspaceMachine, body: bytes) -> bytes:
     return keyspace.users.revision.to_bytes(8, "little") + keyspace.users.password_hash(body.decode())
 
 
 QUERIES: Final[dict[int, Query]] = {
-    Op.LEASE_LEASES: _with_header(_leases),
+    Op.LEASE_LEASES: _with_header(_list_leases),
     Op.AUTH_STATUS: _with_header(_auth_status),
-    Op.USER_GET: _with_header(_user),
-    Op.USER_LIST: _with_header(lambda keyspace, _body: keyspace.users.names()),
-    Op.ROLE_GET: _with_header(_role),
+    Op.USER_GET: _with_header(_get_user),
+    Op.USER_LIST: _with_header(lambda keyspace, _body: keyspace.users.user_names()),
+    Op.ROLE_GET: _with_header(_get_role),
     Op.ROLE_LIST: _with_header(lambda keyspace, _body: keyspace.users.role_names()),
-    Op.PASSWORD: _password,
+    Op.PASSWORD: _get_password_hash,
     Op.COMPACTION_HASHES: lambda keyspace, _body: orjson.dumps(list(map(tuple, keyspace.store.compaction.hashes))),
     Op.ACCESS: lambda keyspace, _body: ACCESS.pack(*keyspace.access),
     **{op: lambda _keyspace, _body: b"" for op in (Op.MAY_READ, Op.IS_ROOT, Op.IS_USER)},

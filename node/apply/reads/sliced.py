@@ -12,10 +12,10 @@ from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.metrics import ApplyMetrics
-from kvorum.node.apply.mvcc.errors import ReadFailed, describe
-from kvorum.node.apply.mvcc.sliced_read import WHOLE_BYTES, SlicedRead
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
+from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.stream import RangeStream
-from kvorum.node.apply.outbox import Outbox, Reader
+from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.reads.txn import TxnRead
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.requests import DEFERRABLE, DEFERRED, STREAM_CREDIT
@@ -45,22 +45,22 @@ Further reads are queued."""
 class ReadRequest(NamedTuple):
     """A read request and its arrival time."""
 
-    reader: Reader
+    requester: Requester
     sequence: int
     op: int
     body: bytes
-    came_s: float
-    asks: bytes
+    arrived_at: float
+    caller: bytes
     """The caller (`pack_user`); set only while authentication is enabled."""
     flags: int
     keyspace: KeyspaceMachine
 
 
 @dataclass(slots=True)
-class _Flow:
+class _StreamState:
     """A RangeStream in progress. While paused it has no task, so stalled clients cannot use up the tasks."""
 
-    ask: ReadRequest
+    request: ReadRequest
     stream: RangeStream | None = None
     credit: int = STREAM_WINDOW
     is_paused: bool = False
@@ -74,30 +74,29 @@ class SlicedReads:
         self,
         machine: StateMachine,
         outbox: Outbox,
-        figures: ApplyMetrics,
+        metrics: ApplyMetrics,
         now: Callable[[], float],
         run_in_thread: Callable[[str, Callable[[], None]], Job],
-        times: ApplyTimer,
+        timer: ApplyTimer,
         max_request_bytes: int,
         on_defragment: Callable[[bool], None],
     ) -> None:
         self._machine = machine
         self._outbox = outbox
-        self._metrics = figures
+        self._metrics = metrics
         self._now = now
         self._run_in_thread = run_in_thread
-        self._times = times
+        self._timer = timer
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
         self._tasks: deque[Task] = deque()
         self._queued: deque[Task] = deque()  # not started
-        self._flows: dict[tuple[Reader, int], _Flow] = {}
-        self._defragment_requests: list[tuple[Reader, int]] = []
+        self._streams: dict[tuple[Requester, int], _StreamState] = {}
+        self._defragment_requests: list[tuple[Requester, int]] = []
         self._defragmenting = False
 
     @property
-    def open_reads(self) -> int:
-        """The number of running long reads."""
+    def running_reads(self) -> int:
         return len(self._tasks)
 
     @property
@@ -105,12 +104,12 @@ class SlicedReads:
         """The number of running and queued long reads."""
         return len(self._tasks) + len(self._queued)
 
-    def run(self, until: float) -> bool:
+    def run_slices(self, deadline: float) -> bool:
         """Runs slices round-robin until the deadline; returns whether more are runnable."""
         tasks = self._tasks
         queued = self._queued
         waiting: list[Task] = []
-        while self._now() < until:
+        while self._now() < deadline:
             if queued and len(tasks) < MAX_TASKS and len(waiting) < MAX_WAITING:
                 tasks.append(queued.popleft())
             if not tasks:
@@ -129,146 +128,150 @@ class SlicedReads:
         """Releases all database views. Pending reads get no response."""
         self._tasks.clear()
         self._queued.clear()
-        self._flows.clear()
+        self._streams.clear()
 
-    def _txn(self, ask: ReadRequest) -> bytes | None:
+    def _read_txn(self, request: ReadRequest) -> bytes | None:
         """The response to a read-only transaction, or None if it follows later."""
-        store = ask.keyspace.store
-        txn = TxnRead(store.keyspace, ask.body, store.header())
-        while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= WHOLE_BYTES:
+        store = request.keyspace.store
+        txn = TxnRead(store.mvcc, request.body, store.header())
+        while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= LARGE_REPLY_BYTES:
             if (reply := txn.step(SLICE_ROWS)) is not None:
                 return reply
-        self._later(ask, lambda: TxnRead(store.keyspace, ask.body, store.header()))
+        self._queue_long_read(request, lambda: TxnRead(store.mvcc, request.body, store.header()))
         return None
 
-    def _stream(self, ask: ReadRequest) -> None:
-        flow = self._flows[ask.reader, ask.sequence] = _Flow(ask)
-        self._queued.append(self._streamed(flow))
+    def _start_stream(self, request: ReadRequest) -> None:
+        state = self._streams[request.requester, request.sequence] = _StreamState(request)
+        self._queued.append(self._stream_task(state))
 
-    def _credit_stream(self, ask: ReadRequest) -> None:
-        sequence, goes_on = STREAM_CREDIT.unpack(ask.body)
-        self._outbox.reply(ask.reader, ask.sequence, b"")  # the front paces its batches by their replies
-        flow = self._flows.get((ask.reader, sequence))
-        if flow is not None:
-            flow.credit += 1
-            flow.is_cancelled = not goes_on
-            if flow.is_paused:
-                flow.is_paused = False
-                self._queued.append(self._streamed(flow))
+    def _credit_stream(self, request: ReadRequest) -> None:
+        sequence, keep_going = STREAM_CREDIT.unpack(request.body)
+        self._outbox.reply(request.requester, request.sequence, b"")  # the front paces its batches by their replies
+        state = self._streams.get((request.requester, sequence))
+        if state is not None:
+            state.credit += 1
+            state.is_cancelled = not keep_going
+            if state.is_paused:
+                state.is_paused = False
+                self._queued.append(self._stream_task(state))
 
-    def _defragment(self, front: Reader, sequence: int) -> None:
+    def _request_defragment(self, front: Requester, sequence: int) -> None:
         self._defragment_requests.append((front, sequence))
         if not self._defragmenting:
             self._defragmenting = True
-            self._queued.append(self._defragmented())
+            self._queued.append(self._defragment_task())
 
-    def _later(
-        self, ask: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
+    def _queue_long_read(
+        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], took_s: Histogram | None = None
     ) -> None:
-        self._queued.append(self._stepped(ask, begin, took_s))
+        self._queued.append(self._read_task(request, begin, took_s))
 
-    def _stepped(self, ask: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None) -> Task:
-        front, sequence, op, body, came_s, _, flags, _ = ask
-        while not self._outbox.open(front):
+    def _read_task(
+        self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None
+    ) -> Task:
+        front, sequence, op, body, arrived_at, _, flags, _ = request
+        while not self._outbox.has_credit(front):
             yield False
         started = self._now()
         try:
-            self._check_again(ask)
-            reading = begin()
-            if isinstance(reading, bytes):  # the range has shrunk meanwhile
-                pieces = [reading]
+            self._reauthorize(request)
+            read = begin()
+            if isinstance(read, bytes):  # the range has shrunk meanwhile
+                pieces = [read]
             else:
                 rows = SAMPLE_ROWS
-                while (slice_ := reading.pieces(rows)) is None:
-                    if flags & DEFERRABLE and reading.expected_bytes > WHOLE_BYTES:
+                while (slice_ := read.step_in_pieces(rows)) is None:
+                    if flags & DEFERRABLE and read.expected_bytes > LARGE_REPLY_BYTES:
                         self._outbox.fail(front, sequence, DEFERRED, "")
                         return
                     rows = SLICE_ROWS
                     yield True
-                    _check_exists(ask)
+                    _check_exists(request)
                 pieces = slice_
         except (ApiError, ReadFailed) as error:
-            self._times.read_alone(came_s, started, CompletedRead(op, body, b"", error.status.message))
+            self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, b"", error.status.message))
             self._outbox.fail(front, sequence, *error.status)
             return
         if histogram is not None:
             histogram.observe(self._now() - started)
         size_bytes = sum(map(len, pieces))
-        if size_bytes <= WHOLE_BYTES or isinstance(front, bytes):
+        if size_bytes <= LARGE_REPLY_BYTES or isinstance(front, bytes):
             reply = b"".join(pieces)
-            self._times.read_alone(came_s, started, CompletedRead(op, body, reply))
+            self._timer.observe_sliced_read(arrived_at, started, CompletedRead(op, body, reply))
             self._outbox.reply(front, sequence, reply)
         elif flags & DEFERRABLE:
             self._outbox.fail(front, sequence, DEFERRED, "")
         else:
-            self._times.read_alone(came_s, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes))
-            del reading  # releases its database view
-            yield from self._in_pieces(front, sequence, pieces, size_bytes)
+            self._timer.observe_sliced_read(
+                arrived_at, started, CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)
+            )
+            del read  # releases its database view
+            yield from self._send_in_pieces(front, sequence, pieces, size_bytes)
 
-    def _in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
+    def _send_in_pieces(self, front: int, sequence: int, pieces: list[bytes], size_bytes: int) -> Task:
         """Sends a large reply in chunks, freeing each one once sent."""
-        left = deque(filter(None, pieces))
+        remaining = deque(filter(None, pieces))
         pieces.clear()
-        at = 0
-        while left:
-            piece = left.popleft()
-            if len(piece) > WHOLE_BYTES:
+        offset = 0
+        while remaining:
+            piece = remaining.popleft()
+            if len(piece) > LARGE_REPLY_BYTES:
                 half = len(piece) // 2
-                left.extendleft((piece[half:], piece[:half]))
+                remaining.extendleft((piece[half:], piece[:half]))
                 continue
-            while not self._outbox.takes_pieces(front):
+            while not self._outbox.has_piece_credit(front):
                 yield False
-            self._outbox.piece(front, sequence, size_bytes, at, piece)
-            at += len(piece)
+            self._outbox.send_piece(front, sequence, size_bytes, offset, piece)
+            offset += len(piece)
             yield True
 
-    def _check_again(self, ask: ReadRequest) -> None:
+    def _reauthorize(self, request: ReadRequest) -> None:
         """Authorizes a queued read again, because it will see the current data. Raises ApiError."""
-        _check_exists(ask)
-        if ask.asks:  # otherwise authentication was disabled when it arrived
-            ask.keyspace.check_read(ask.op, ask.asks, ask.body)
+        _check_exists(request)
+        if request.caller:  # otherwise authentication was disabled when it arrived
+            request.keyspace.check_read(request.op, request.caller, request.body)
 
-    def _streamed(self, flow: _Flow) -> Task:
+    def _stream_task(self, state: _StreamState) -> Task:
         """A RangeStream continues as its client reads."""
-        front, sequence, _, body, _, _, flags, keyspace = flow.ask
+        front, sequence, _, body, _, _, flags, keyspace = state.request
         try:
-            if flow.stream is None:
-                self._check_again(flow.ask)
-                flow.stream = keyspace.store.begin_range_stream(body, self._max_request_bytes)
-            stream = flow.stream
+            if state.stream is None:
+                self._reauthorize(state.request)
+                state.stream = keyspace.store.begin_range_stream(body, self._max_request_bytes)
+            stream = state.stream
             while not stream.done:
-                if flow.is_cancelled:
+                if state.is_cancelled:
                     self._outbox.fail(front, sequence, Code.CANCELLED, "")
                     break
-                if flags & DEFERRABLE and not flow.credit:
+                if flags & DEFERRABLE and not state.credit:
                     release_at = self._now() + STREAM_VIEW_S
-                    while not flow.credit and self._now() < release_at:
+                    while not state.credit and self._now() < release_at:
                         yield False
-                    if flow.credit:
+                    if state.credit:
                         continue
                     stream.release()
-                    flow.is_paused = True
+                    state.is_paused = True
                     return
-                if not self._outbox.open(front):
+                if not self._outbox.has_credit(front):
                     stream.release()
                     yield False
                     continue
-                _check_exists(flow.ask)
+                _check_exists(state.request)
                 message = stream.step(SLICE_ROWS)
                 if message is None:
                     yield True
                 elif stream.done:
                     self._outbox.reply(front, sequence, message)
                 else:
-                    flow.credit -= 1
-                    self._outbox.part(front, sequence, message)
+                    state.credit -= 1
+                    self._outbox.partial_reply(front, sequence, message)
                     self._outbox.flush()
                     yield True
         except (ApiError, ReadFailed) as error:
             self._outbox.fail(front, sequence, *error.status)
-        del self._flows[front, sequence]
+        del self._streams[front, sequence]
 
-    def _defragmented(self) -> Task:
+    def _defragment_task(self) -> Task:
         """Defragment: RocksDB rewrites its files in a thread while other requests continue (MA18).
 
         Requests that arrive meanwhile are served by the next run.
@@ -276,7 +279,7 @@ class SlicedReads:
         database = self._machine.store.database
         self._on_defragment(True)
         while self._defragment_requests:
-            asks = self._defragment_requests
+            requests = self._defragment_requests
             self._defragment_requests = []
             failures: list[str] = []
 
@@ -285,7 +288,7 @@ class SlicedReads:
                     database.flush()
                     database.defragment()
                 except Exception as error:  # a database error, returned to the client
-                    failures.append(describe(error))
+                    failures.append(describe_store_error(error))
 
             started = self._now()
             self._metrics.defrag_inflight = 1
@@ -294,7 +297,7 @@ class SlicedReads:
                 yield False
             self._metrics.defrag_inflight = 0
             self._metrics.defrag_s.observe(self._now() - started)
-            for front, sequence in asks:
+            for front, sequence in requests:
                 if failures:
                     self._outbox.fail(front, sequence, Code.UNKNOWN, failures[0])
                 else:
@@ -303,7 +306,7 @@ class SlicedReads:
         self._on_defragment(False)  # before the replies are flushed
 
 
-def _check_exists(ask: ReadRequest) -> None:
+def _check_exists(request: ReadRequest) -> None:
     """The rows of a deleted keyspace disappear between slices."""
-    if ask.keyspace.is_deleted:
+    if request.keyspace.is_deleted:
         raise ApiError(NO_KEYSPACE)

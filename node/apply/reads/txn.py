@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 
-from kvorum.node.apply.mvcc.keyspace import Keyspace
-from kvorum.node.apply.mvcc.message import Headers
+from kvorum.node.apply.mvcc.message import HeaderEncoder
 from kvorum.node.apply.mvcc.ranges import RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
-from kvorum.node.apply.mvcc.txn import plan
+from kvorum.node.apply.mvcc.state import MvccState
+from kvorum.node.apply.mvcc.txn import plan_txn
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvorum.pb.varint import varint
 
@@ -21,21 +21,20 @@ class TxnRead(SlicedRead):
 
     __slots__ = ("_done_bytes", "_parts", "_reads", "rows")
 
-    def __init__(self, keyspace: Keyspace, body: bytes, header: bytes) -> None:
+    def __init__(self, mvcc: MvccState, body: bytes, header: bytes) -> None:
         """Raises FutureRev and Compacted, of the first range that fails (T19)."""
-        path = plan(keyspace, TxnRequest.FromString(body))
-        inner = Headers.inner(keyspace.revision)
+        path = plan_txn(mvcc, TxnRequest.FromString(body))
+        inner = HeaderEncoder.inner(mvcc.revision)
         self._parts = [header, b"\x10\x01" if path.succeeded else b""]
         self._reads: deque[RangeRead] = deque()
         for step in path.steps:
             assert isinstance(step, RangeRequest), "a transaction that writes was not logged"
-            self._reads.append(RangeRead(keyspace, step, inner))
+            self._reads.append(RangeRead(mvcc, step, inner))
         self._done_bytes = 0
         self.rows = sum(read.rows for read in self._reads)
 
     @property
     def expected_bytes(self) -> int:
-        """See SlicedRead."""
         return self._done_bytes + (self._reads[0].expected_bytes if self._reads else 0)
 
     @property
@@ -45,14 +44,13 @@ class TxnRead(SlicedRead):
 
     def step(self, rows: int) -> bytes | None:
         """As `SlicedRead.step`: processes part of one range."""
-        pieces = self.pieces(rows)
+        pieces = self.step_in_pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
-    def pieces(self, rows: int) -> list[bytes] | None:
-        """See SlicedRead."""
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
         reads = self._reads
         if reads:
-            response = reads[0].pieces(rows)
+            response = reads[0].step_in_pieces(rows)
             if response is None:
                 return None
             reads.popleft()

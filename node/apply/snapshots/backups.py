@@ -16,15 +16,15 @@ from typing import Protocol
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError, CheckpointWorker
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
-from kvorum.node.apply.mvcc.errors import ReadFailed, describe
+from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
 from kvorum.node.apply.snapshots.checkpoint import CheckpointSource, make_checkpoint
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.links.frames import BACKUP
-from kvorum.node.snapshot_files import BACKUP as NAME
+from kvorum.node.snapshot_files import BACKUP as BACKUP_PREFIX
 from kvorum.node.snapshot_files import OUTGOING, Files
 from kvorum.telemetry.log import Logger
 
-Ask = tuple[int, int]
+BackupRequest = tuple[int, int]
 """(front, request number)."""
 
 
@@ -51,12 +51,12 @@ class ExportJob(Protocol):
 
 
 def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> ExportJob:
-    """Starts the export."""
     return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path, *keyspace_id)
 
 
 class Backups:
-    """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`; `took` records durations."""
+    """The backup request queue. `run_in_thread`, `now` and `free_bytes` come from `Host`; `on_duration` records
+    durations."""
 
     def __init__(
         self,
@@ -67,109 +67,113 @@ class Backups:
         run_in_thread: Callable[[str, Callable[[], None]], Job],
         now: Callable[[], float],
         free_bytes: Callable[[], int],
-        took: Callable[[float], None],
-        write: Callable[..., ExportJob] = export_in_subprocess,
+        on_duration: Callable[[float], None],
+        start_export: Callable[..., ExportJob] = export_in_subprocess,
         files: Files | None = None,
-        on_damage: Callable[[ReadFailed], None] = lambda _error: None,
-        size_of: Callable[[int], int | None] = lambda _keyspace_id: None,
+        on_corruption: Callable[[ReadFailed], None] = lambda _error: None,
+        keyspace_size: Callable[[int], int | None] = lambda _keyspace_id: None,
     ) -> None:
-        self._size_of = size_of
-        self._on_damage = on_damage
+        self._keyspace_size = keyspace_size
+        self._on_corruption = on_corruption
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
         self._run_in_thread = run_in_thread
         self._now = now
         self._free_bytes = free_bytes
-        self._took = took
-        self._write = write
+        self._on_duration = on_duration
+        self._start_export = start_export
         self._files = files or Files()
-        self._waiting: dict[int, list[Ask]] = {}  # by keyspace, in turn
-        self._asks: list[Ask] = []  # served by the current run
+        self._waiting: dict[int, list[BackupRequest]] = {}  # by keyspace, round robin
+        self._current_requests: list[BackupRequest] = []  # served by the current run
         self._runs = 0
         self._job: Job | None = None
         self._failure = ""  # of the last run
-        self._writing: ExportJob | None = None
+        self._export_job: ExportJob | None = None
         self._closed = False
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether `poll` has work or results pending."""
         return self._job is not None or bool(self._waiting)
 
-    def ask(self, front: int, number: int, keyspace_id: int = 0) -> None:
+    def request(self, front: int, request_id: int, keyspace_id: int = 0) -> None:
         """Queues a snapshot request, by default for the whole cluster; the fronts limit their number."""
-        self._waiting.setdefault(keyspace_id, []).append((front, number))
+        self._waiting.setdefault(keyspace_id, []).append((front, request_id))
 
     def poll(self) -> list[tuple[int, bytes]]:
         """Starts queued requests and returns (front, BACKUP payload) for finished ones, without blocking. Call it after
         attempting to commit all executed writes."""
         if self._job is None:
-            self._begin()
+            self._start_next()
             return []
         if self._job.is_alive():
             return []
         self._job.join()
         self._job = None
-        answers = [
-            (front, BACKUP.pack(number, not self._failure) + (self._failure or self._place(front, number)).encode())
-            for front, number in self._asks
+        responses = [
+            (
+                front,
+                BACKUP.pack(request_id, not self._failure)
+                + (self._failure or self._link_path(front, request_id)).encode(),
+            )
+            for front, request_id in self._current_requests
         ]
-        self._begin()
-        return answers
+        self._start_next()
+        return responses
 
     def close(self) -> None:
         """Aborts the export in progress."""
         self._closed = True
-        if self._writing is not None:
-            self._writing.kill()
+        if self._export_job is not None:
+            self._export_job.kill()
         if self._job is not None:
             self._job.join()
             self._job = None
 
-    def _begin(self) -> None:
+    def _start_next(self) -> None:
         if self._job is None and self._waiting:
             keyspace_id = next(iter(self._waiting))
-            self._asks = self._waiting.pop(keyspace_id)
+            self._current_requests = self._waiting.pop(keyspace_id)
             self._runs += 1
             self._failure = ""
             # Clients may have read these changes, which are committed once the disk has space.
-            is_behind = bool(self._database.pending)
+            has_uncommitted = bool(self._database.pending)
             self._job = self._run_in_thread(
-                "backup", partial(self._make, is_behind, keyspace_id, self._size_of(keyspace_id))
+                "backup", partial(self._export, has_uncommitted, keyspace_id, self._keyspace_size(keyspace_id))
             )
 
-    def _place(self, front: int, number: int) -> str:
-        return f"{self._snap_path}/{NAME}{front}-{number}"
+    def _link_path(self, front: int, request_id: int) -> str:
+        return f"{self._snap_path}/{BACKUP_PREFIX}{front}-{request_id}"
 
-    def _make(self, is_behind: bool, keyspace_id: int, size_bytes: int | None) -> None:
+    def _export(self, has_uncommitted: bool, keyspace_id: int, size_bytes: int | None) -> None:
         """Runs in a thread and must not raise."""
-        began = self._now()
-        path = f"{self._snap_path}/{NAME}{self._runs}"
-        checkpoint = f"{self._snap_path}/{OUTGOING}{NAME}{self._runs}"
+        started = self._now()
+        path = f"{self._snap_path}/{BACKUP_PREFIX}{self._runs}"
+        checkpoint = f"{self._snap_path}/{OUTGOING}{BACKUP_PREFIX}{self._runs}"
         try:
-            if is_behind:
+            if has_uncommitted:
                 raise CheckpointError("no disk space to commit the latest writes")
             self._check_capacity(size_bytes or self._database.size_bytes)
             make_checkpoint(self._database, checkpoint, self._free_bytes())
-            self._writing = self._write(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
+            self._export_job = self._start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
             if self._closed:  # closed just before the line above
-                self._writing.kill()
-            self._writing.result()
-            for ask in self._asks:
-                self._files.link(path, self._place(*ask))
+                self._export_job.kill()
+            self._export_job.result()
+            for request in self._current_requests:
+                self._files.link(path, self._link_path(*request))
         except ReadFailed as error:
             # The checkpoint is about to be removed; its files are links to those of the store.
             error = ReadFailed(str(error).replace(checkpoint, str(Path(self._snap_path).with_name("db"))))
-            self._on_damage(error)
-            self._failure = f"cannot create a snapshot: {describe(error)}"
+            self._on_corruption(error)
+            self._failure = f"cannot create a snapshot: {describe_store_error(error)}"
         except Exception as error:  # rocksdict raises plain Exceptions
             self._failure = f"cannot create a snapshot: {error}"
             if not self._closed:
                 self._logger.error("cannot create a snapshot for a client", error=str(error))
         else:
-            self._took(self._now() - began)
-        self._writing = None
+            self._on_duration(self._now() - started)
+        self._export_job = None
         try:
             self._files.remove(checkpoint)
             with suppress(FileNotFoundError):

@@ -26,7 +26,7 @@ from kvorum.telemetry.log import Logger
 SMALL_BYTES: Final = 2 * MIB
 """A memtable that counts as flushed: an empty one takes some KiB, the first write a MiB."""
 
-FLUSHES_MAX: Final = 5
+MAX_FLUSHES: Final = 5
 
 _TEXT_MAX_BYTES: Final = 2000
 
@@ -50,7 +50,7 @@ def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> N
     unflushed_bytes = database.unflushed_bytes
     if free_bytes < unflushed_bytes + RESERVE_BYTES:  # a flush that fails stops all writes for seconds
         raise CheckpointError(f"the disk has {free_bytes} bytes left, and {unflushed_bytes} must be flushed first")
-    for _ in range(FLUSHES_MAX):
+    for _ in range(MAX_FLUSHES):
         database.flush()
         if database.unflushed_bytes <= SMALL_BYTES:
             break
@@ -58,8 +58,8 @@ def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> N
 
 
 class Checkpoints:
-    """Raft's checkpoint requests and their results. `run_in_thread`, `read`, `now` and `free_bytes` come from
-    `Host`."""
+    """Raft's checkpoint requests and their results. `run_in_thread`, `read_checkpoint`, `now` and `free_bytes` come
+    from `Host`."""
 
     def __init__(
         self,
@@ -68,38 +68,38 @@ class Checkpoints:
         logger: Logger,
         *,
         run_in_thread: Callable[[str, Callable[[], None]], Job],
-        read: Callable[[str], CheckpointInfo],
+        read_checkpoint: Callable[[str], CheckpointInfo],
         now: Callable[[], float],
         free_bytes: Callable[[], int],
-        took: Callable[[float], None],
+        on_duration: Callable[[float], None],
     ) -> None:
-        """`took` receives the duration of each checkpoint in seconds."""
+        """`on_duration` receives the duration of each checkpoint in seconds."""
         self._database = database
         self._snap_path = snap_path
         self._logger = logger
         self._run_in_thread = run_in_thread
         self._now = now
         self._free_bytes = free_bytes
-        self._took = took
-        self._read = read
-        self._number = 0  # the request in progress
-        self._waiting = 0  # the next request; raft has abandoned any in between
+        self._on_duration = on_duration
+        self._read_checkpoint = read_checkpoint
+        self._request_id = 0  # the request in progress
+        self._next_request_id = 0  # the next request; raft has abandoned any in between
         self._job: Job | None = None
-        self._answer = b""
-        self._damage: ReadFailed | None = None
+        self._response = b""
+        self._corruption: ReadFailed | None = None
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a result is pending."""
         return self._job is not None
 
-    def ask(self, number: int) -> None:
+    def request(self, request_id: int) -> None:
         """Requests a checkpoint, which starts immediately unless one is in progress."""
         if self._job is None:
-            self._number = number
-            self._job = self._run_in_thread("checkpoint", self._make)
+            self._request_id = request_id
+            self._job = self._run_in_thread("checkpoint", self._create_checkpoint)
         else:
-            self._waiting = number
+            self._next_request_id = request_id
 
     def poll(self) -> bytes | None:
         """Returns the payload of a CHECKPOINT frame once a request completes. Never blocks.
@@ -110,13 +110,13 @@ class Checkpoints:
             return None
         self._job.join()
         self._job = None
-        if self._damage is not None:
-            raise self._damage
-        answer, self._answer = self._answer, b""
-        waiting, self._waiting = self._waiting, 0
-        if waiting:
-            self.ask(waiting)
-        return answer
+        if self._corruption is not None:
+            raise self._corruption
+        response, self._response = self._response, b""
+        next_request_id, self._next_request_id = self._next_request_id, 0
+        if next_request_id:
+            self.request(next_request_id)
+        return response
 
     def close(self) -> None:
         """Waits for the checkpoint in progress."""
@@ -124,28 +124,28 @@ class Checkpoints:
             self._job.join()
             self._job = None
 
-    def _make(self) -> None:
+    def _create_checkpoint(self) -> None:
         """Runs in a thread and must not raise."""
-        began = self._now()
-        path = f"{self._snap_path}/{OUTGOING}{self._number}"
+        started = self._now()
+        path = f"{self._snap_path}/{OUTGOING}{self._request_id}"
         try:
             make_checkpoint(self._database, path, self._free_bytes())
-            contents = self._read(path)
+            contents = self._read_checkpoint(path)
         except Exception as error:  # rocksdict raises plain Exceptions
             self._logger.error("cannot create a snapshot for a follower", error=str(error))
-            self._answer = self._failure(str(error))
+            self._response = self._failure_response(str(error))
             self._remove(path)
             if isinstance(error, ReadFailed):
-                self._damage = error
+                self._corruption = error
             return
-        self._took(self._now() - began)
+        self._on_duration(self._now() - started)
         name = path.encode()
-        head = CHECKPOINT.pack(self._number, contents.index, contents.term, len(name))
-        self._answer = head + name + contents.membership
+        head = CHECKPOINT.pack(self._request_id, contents.index, contents.term, len(name))
+        self._response = head + name + contents.membership
 
-    def _failure(self, text: str) -> bytes:
+    def _failure_response(self, text: str) -> bytes:
         reason = text.encode("utf-8", "backslashreplace")[:_TEXT_MAX_BYTES]
-        return CHECKPOINT.pack(self._number, 0, 0, len(reason)) + reason
+        return CHECKPOINT.pack(self._request_id, 0, 0, len(reason)) + reason
 
     def _remove(self, path: str) -> None:
         try:

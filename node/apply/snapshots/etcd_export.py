@@ -21,11 +21,11 @@ from kvorum.node.apply.machine import catalog
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
-from kvorum.node.apply.machine.named import CREATED, LIVE, row_of, stored_ids
+from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row, stored_ids
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
-from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, mark
+from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, V2, V2_END, encode_revision_mark
 from kvorum.node.backup.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
@@ -72,8 +72,8 @@ def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
 def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:
     """As `write_backup`, into an empty seekable file."""
     if not keyspace_id:
-        write_database(file, buckets(database, database.position.cursor.term))
-    elif database.get(row_of(keyspace_id)) == LIVE:
+        write_database(file, cluster_buckets(database, database.position.cursor.term))
+    elif database.get(keyspace_row(keyspace_id)) == LIVE:
         write_database(file, _etcd_buckets(PrefixedDatabase(database, keyspace_id)))
     else:
         raise FileNotFoundError("the keyspace was deleted")
@@ -84,15 +84,19 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
     file.write(digest.digest())
 
 
-def buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
+def cluster_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """All buckets of a cluster's file, sorted by name."""
-    return iter(merge(_etcd_buckets(database, term), _own_buckets(database), key=itemgetter(0)))
+    return iter(merge(_etcd_buckets(database, term), _kvorum_buckets(database), key=itemgetter(0)))
 
 
-def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
+def _kvorum_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
     views = {keyspace_id: PrefixedDatabase(database, keyspace_id) for keyspace_id in stored_ids(database)}
     entries = {keyspace_id: view.get(catalog.ROW) or b"" for keyspace_id, view in views.items()}
-    complete = [one for one, entry in entries.items() if CatalogEntry.FromString(entry).state != catalog.IMPORTING]
+    complete = [
+        keyspace_id
+        for keyspace_id, entry in entries.items()
+        if CatalogEntry.FromString(entry).state != catalog.IMPORTING
+    ]
     listed = {CATALOG_CREATED: database.get(CREATED), CATALOG_ENTRY: database.get(catalog.ROW)}
     listed[CATALOG_IDS] = b"".join(keyspace_id.to_bytes(8) for keyspace_id in complete)
     if rows := [(key, value) for key, value in listed.items() if value]:
@@ -103,34 +107,36 @@ def _own_buckets(database: Database) -> Iterator[tuple[bytes, Iterable[Row]]]:
         yield history, parts.pop(b"key")
         yield rest, sorted((name + b"\0" + key, value) for name, part in parts.items() for key, value in part)
     if database.format >= V2_FORMAT:
-        yield V2_BUCKET, ((row[len(V2) :], value) for row, value in database.committed(V2, V2_END))
+        yield V2_BUCKET, ((row[len(V2) :], value) for row, value in database.scan_committed(V2, V2_END))
 
 
 def _etcd_buckets(database: Database, term: int = 0) -> Iterator[tuple[bytes, Iterable[Row]]]:
     """The buckets of all etcd versions, sorted by name; etcd's tools expect each to exist."""
-    yield b"alarm", sorted((alarm, b"") for _, alarm in database.committed(ALARM_TABLE, ALARM_TABLE_END))
-    yield from auth_rows.to_backend(database.committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
+    yield b"alarm", sorted((alarm, b"") for _, alarm in database.scan_committed(ALARM_TABLE, ALARM_TABLE_END))
+    yield from auth_rows.to_backend(database.scan_committed(auth_rows.TABLE, AUTH_TABLE_END)).items()
     yield b"cluster", ()
-    yield b"key", ((row[1:], kv) for row, kv in database.committed(HISTORY, HISTORY_END))
-    yield b"lease", _leases(database)
+    yield b"key", ((row[1:], kv) for row, kv in database.scan_committed(HISTORY, HISTORY_END))
+    yield b"lease", _lease_rows(database)
     yield b"members", ()
     yield b"members_removed", ()
-    yield b"meta", [*_compaction_marks(database), *([(b"term", term.to_bytes(8))] if term else [])]
+    yield b"meta", [*_compaction_rows(database), *([(b"term", term.to_bytes(8))] if term else [])]
 
 
-def _leases(database: Database) -> Iterator[Row]:
+def _lease_rows(database: Database) -> Iterator[Row]:
     """Each lease's ID, granted TTL and, if checkpointed, remaining TTL."""
-    left_s = {row[1:]: left for row, left in database.committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)}
-    for row, ttl_s in database.committed(LEASE_TABLE, LEASE_TABLE_END):
+    remaining_ttls = {
+        row[1:]: remaining for row, remaining in database.scan_committed(CHECKPOINT_TABLE, CHECKPOINT_TABLE_END)
+    }
+    for row, ttl_s in database.scan_committed(LEASE_TABLE, LEASE_TABLE_END):
         lease_id = row[1:]
-        fields = (lease_id, ttl_s if any(ttl_s) else _REPLICA_TTL, left_s.get(lease_id, b""))
+        fields = (lease_id, ttl_s if any(ttl_s) else _REPLICA_TTL, remaining_ttls.get(lease_id, b""))
         numbers = (varint(int.from_bytes(value, "big")) for value in fields)
         yield lease_id, b"".join(tag + number for tag, number in zip(_LEASE_TAGS, numbers, strict=True) if any(number))
 
 
-def _compaction_marks(database: Database) -> Iterator[Row]:
+def _compaction_rows(database: Database) -> Iterator[Row]:
     """The server that opens the file finishes any compaction in progress."""
     compaction = Compaction(database)
     for name, revision in ((FINISHED, compaction.finished_revision), (SCHEDULED, compaction.compacted_revision)):
         if revision >= 0:
-            yield name, mark(revision, 0)
+            yield name, encode_revision_mark(revision, 0)

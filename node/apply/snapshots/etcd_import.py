@@ -15,7 +15,7 @@ from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, LEASE_TABLE, UNKNOWN_TTL
-from kvorum.node.apply.machine.named import CREATED, LIVE, row_of
+from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row
 from kvorum.node.apply.mvcc.database import (
     CATALOG_FORMAT,
     KEYSPACES_FORMAT,
@@ -26,7 +26,7 @@ from kvorum.node.apply.mvcc.database import (
 )
 from kvorum.node.apply.mvcc.imports import REVISION_END, parse_row
 from kvorum.node.apply.mvcc.migration import stored_form
-from kvorum.node.apply.mvcc.pointers import size_of
+from kvorum.node.apply.mvcc.pointers import kv_size
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
@@ -35,9 +35,9 @@ from kvorum.node.apply.mvcc.rows import (
     CURRENT_END,
     HISTORY,
     MARK_BYTES,
-    mark,
+    encode_revision_mark,
     skipped_rows,
-    versions_of,
+    versions_prefix,
 )
 from kvorum.node.apply.snapshots.etcd_export import FINISHED, SCHEDULED
 from kvorum.node.apply.v2.restore import restore_tree
@@ -78,49 +78,49 @@ class EtcdImport:
         self._revision = 1
         self._row_bytes = 0
 
-    def run(self, bump_revision: int, own_rows: Iterable[Row], cursor: Cursor) -> int:
-        """Imports the whole file and adds `own_rows`; returns the revision.
+    def run(self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor) -> int:
+        """Imports the whole file and adds `extra_rows`; returns the revision.
 
-        A positive `bump_revision` advances the revision by that amount and compacts all earlier ones. Raises Damaged
-        for invalid contents, and database errors. Only a complete import has a cursor.
+        A positive `bump_revision` advances the revision by that amount and compacts all earlier ones. Raises
+        CorruptFile for invalid contents, and database errors. Only a complete import has a cursor.
         """
         database = self._database
-        database.need_format(POINTERS_FORMAT)
+        database.require_format(POINTERS_FORMAT)
         if CATALOG_CREATED in self._catalog and not self._replica_cluster:
             self._import_named()
         if not self._replica_cluster:
             restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
-        self._import(bump_revision, own_rows, cursor)
+        self._import(bump_revision, extra_rows, cursor)
         database.flush()
         return self._revision
 
     def _import_named(self) -> None:
         database = self._database
-        database.need_format(KEYSPACES_FORMAT)
+        database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         ids = self._catalog.get(CATALOG_IDS, b"")
-        for keyspace_id in (int.from_bytes(ids[at : at + 8]) for at in range(0, len(ids), 8)):
+        for keyspace_id in (int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)):
             part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
             if part._catalog_entry().id != keyspace_id:
                 raise Damaged(f"keyspace {keyspace_id:x} has no catalog entry")
             part._import(0, (), Cursor())
-            database.pending[row_of(keyspace_id)] = LIVE
+            database.pending[keyspace_row(keyspace_id)] = LIVE
 
     @cached_property
     def _catalog(self) -> dict[bytes, bytes]:
         return dict(self._file.rows(CATALOG_BUCKET))
 
-    def _import(self, bump_revision: int, own_rows: Iterable[Row], cursor: Cursor) -> None:
+    def _import(self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor) -> None:
         database = self._database
         leases = {} if self._replica_cluster else self._read_leases()
         rows: list[Row] = []
         for row, kv in self._file.rows(b"key"):
-            rows += self._rows_of(row, kv, leases)
+            rows += self._rows_for_version(row, kv, leases)
             if len(rows) >= _BATCH_ROWS:
                 database.write_unbatched(rows)
                 rows = []
         database.write_unbatched(rows)
-        self._row_bytes += sum(len(row) + size_of(kv) for row, kv in database.committed(CURRENT, CURRENT_END))
+        self._row_bytes += sum(len(row) + kv_size(kv) for row, kv in database.scan_committed(CURRENT, CURRENT_END))
         scheduled, finished = self._read_compaction()
         self._revision = max(self._revision, scheduled)
         if bump_revision:
@@ -128,7 +128,7 @@ class EtcdImport:
             if self._revision >= REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
-            database.write_unbatched(self._skipped(mark(scheduled, 0)))
+            database.write_unbatched(self._skipped_revision_rows(encode_revision_mark(scheduled, 0)))
         pending = database.pending
         if scheduled >= 0:
             pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)
@@ -139,7 +139,7 @@ class EtcdImport:
         else:
             pending.update(self._read_alarms())
         if (entry := self._catalog_entry()).version:
-            database.need_format(CATALOG_FORMAT)
+            database.require_format(CATALOG_FORMAT)
             pending[catalog.ROW] = entry.SerializeToString(deterministic=True)
         for lease_id, lease in leases.items():
             row = lease_id.to_bytes(8, "big", signed=True)
@@ -149,18 +149,18 @@ class EtcdImport:
         for key, lease_id in self._attached.items():
             pending[ATTACHED_TABLE + lease_id.to_bytes(8, "big", signed=True) + key] = b""
         pending.update(self._read_users())
-        pending.update(own_rows)
+        pending.update(extra_rows)
         database.commit(Position(cursor, self._revision, self._row_bytes))
 
-    def _rows_of(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
+    def _rows_for_version(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
         """The history, versions and current rows for one key version."""
         revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
         revision, parsed = parse_row(row, kv)
         self._revision = max(self._revision, revision)
         if not kv and not tombstone:
-            return self._skipped(row)
+            return self._skipped_revision_rows(row)
         key = parsed.key
-        version = versions_of(key) + revision_mark
+        version = versions_prefix(key) + revision_mark
         self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
         self._attached.pop(key, None)
         current: bytes | None = stored_form(HISTORY + revision_mark, kv)
@@ -173,10 +173,10 @@ class EtcdImport:
             current = parsed.SerializeToString()
         return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
 
-    def _skipped(self, row: bytes) -> list[Row]:
+    def _skipped_revision_rows(self, row: bytes) -> list[Row]:
         rows = skipped_rows(row)
         self._row_bytes += sum(map(len, rows))
-        return [(one, b"") for one in rows]
+        return [(skipped_row, b"") for skipped_row in rows]
 
     def _catalog_entry(self) -> CatalogEntry:
         try:
@@ -184,7 +184,7 @@ class EtcdImport:
         except DecodeError as error:
             raise Damaged(f"the catalog entry cannot be read: {error}") from None
         if not self._replica_cluster:
-            return catalog.retired(saved) if saved.version else saved
+            return catalog.retired_entry(saved) if saved.version else saved
         # Each member restores separately, so the ID cannot be random.
         digest = sha256(repr((self._replica_cluster, self._revision, saved.id, saved.version)).encode()).digest()
         copy_id = int.from_bytes(digest[:8]) >> 1
@@ -232,11 +232,11 @@ class EtcdImport:
     def _read_compaction(self) -> tuple[int, int]:
         """The revisions scheduled and finished last, -1 for none."""
         marks = dict(self._file.rows(b"meta"))
-        found = []
+        revisions = []
         for name in (SCHEDULED, FINISHED):
             value = marks.get(name)
             if value is not None and len(value) != MARK_BYTES:
                 raise Damaged(f"{name.decode()} has {len(value)} bytes")
-            found.append(-1 if value is None else int.from_bytes(value[:8], "big", signed=True))
-        scheduled, finished = found
+            revisions.append(-1 if value is None else int.from_bytes(value[:8], "big", signed=True))
+        scheduled, finished = revisions
         return max(scheduled, finished), finished

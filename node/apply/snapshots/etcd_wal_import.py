@@ -13,9 +13,9 @@ from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.node.apply.machine.auth.etcd_guard import EtcdAuthorizer
+from kvorum.node.apply.machine.auth.etcd_authorizer import EtcdAuthorizer
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.offline import OfflineStore, execute
+from kvorum.node.apply.snapshots.offline import OfflineStore, execute_entries
 from kvorum.node.backup.page import Damaged
 from kvorum.node.links.frames import ENTRY_HEADER, Process
 from kvorum.node.links.requests import AuthMethod, Op, pack_batch, pack_record, pack_user
@@ -30,7 +30,7 @@ FRAME_BYTES: Final = 1 << 20
 LEASE_TTL_MIN_S: Final = 2
 """Shorter TTLs are raised to this, as on a member with default timeouts."""
 
-_NOBODY: Final = 0
+_NO_INCARNATION: Final = 0
 """The incarnation of the translated requests: no client waits for their responses."""
 
 _OPS: Final = {
@@ -55,7 +55,7 @@ _OPS: Final = {
     "auth_role_revoke_permission": Op.ROLE_REVOKE_PERMISSION,
 }
 
-_CHANGES_NOTHING: Final = frozenset(
+_NO_OP_REQUESTS: Final = frozenset(
     {
         "range",
         "authenticate",  # tokens do not survive a restart
@@ -74,12 +74,12 @@ _CHANGES_NOTHING: Final = frozenset(
 _STRICT_SINCE: Final = (3, 6)
 """Earlier etcd releases check fewer permissions."""
 
-_UNDECIDED: Final = "3.0.0"
+_DEFAULT_CLUSTER_VERSION: Final = "3.0.0"
 """etcd's cluster version until the members have agreed on one."""
 
 _VERSION: Final = re.compile(r"(\d{1,9})\.(\d{1,9})\.")
 
-_OLD_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
+_V2_METHODS: Final = frozenset({"POST", "PUT", "DELETE", "QGET", "SYNC"})
 
 
 class EtcdWalImport:
@@ -88,27 +88,27 @@ class EtcdWalImport:
     def __init__(self, database: Database, version: str) -> None:
         """Takes exclusive use of the database until `finish`.
 
-        `version` is etcd's cluster version at the cursor, or empty if not yet set. Raises Damaged.
+        `version` is etcd's cluster version at the cursor, or empty if not yet set. Raises CorruptFile.
         """
         offline = OfflineStore(database)
         self._store, self._users = offline.store, offline.users
-        self._guard = EtcdAuthorizer(self._users, offline.lessor, offline.alarms)
-        self._follow(version or _UNDECIDED)
-        self._machine = offline.machine(guard=self._guard, may_grow=self._guard.may_grow)
+        self._authorizer = EtcdAuthorizer(self._users, offline.lessor, offline.alarms)
+        self._use_version_rules(version or _DEFAULT_CLUSTER_VERSION)
+        self._machine = offline.new_machine(authorizer=self._authorizer, may_grow=self._authorizer.may_grow)
 
     def execute(self, entries: Iterable[LogEntry]) -> None:
         """Applies entries, which must follow the cursor without a gap.
 
-        Raises Damaged for an invalid or unsupported entry.
+        Raises CorruptFile for an invalid or unsupported entry.
         """
         parts: list[bytes] = []
         size = 0
         for entry in entries:
-            logged = _read(entry)
+            logged = _decode_request(entry)
             if logged is not None and logged.HasField("cluster_version_set"):
                 self._execute(parts)
                 parts, size = [], 0
-                self._follow(_agreed(logged.cluster_version_set))
+                self._use_version_rules(_decode_cluster_version(logged.cluster_version_set))
             data = b"" if logged is None else _translate(logged)
             parts += (ENTRY_HEADER.pack(entry.index, entry.term, EntryType.NORMAL, len(data)), data)
             size += ENTRY_HEADER.size + len(data)
@@ -117,25 +117,24 @@ class EtcdWalImport:
                 parts, size = [], 0
         self._execute(parts)
 
-    def _follow(self, version: str) -> None:
-        """Switches to the rules of this etcd version."""
-        found = _VERSION.match(version)
-        if found is None:
+    def _use_version_rules(self, version: str) -> None:
+        match = _VERSION.match(version)
+        if match is None:
             raise Damaged(f"{version!r} is not a valid cluster version")
-        self._guard.is_lax = self._users.takes_any_range = (int(found[1]), int(found[2])) < _STRICT_SINCE
+        self._authorizer.is_lax = self._users.allows_empty_ranges = (int(match[1]), int(match[2])) < _STRICT_SINCE
 
     def _execute(self, parts: list[bytes]) -> None:
-        execute(self._machine, b"".join(parts))
+        execute_entries(self._machine, b"".join(parts))
 
-    def finish(self, own_rows: Iterable[Row], cursor: Cursor) -> int:
+    def finish(self, extra_rows: Iterable[Row], cursor: Cursor) -> int:
         """Writes these rows and the final cursor; returns the revision."""
-        self._store.database.pending.update(own_rows)
+        self._store.database.pending.update(extra_rows)
         self._store.commit(cursor)
         self._store.database.flush()
         return self._store.revision
 
 
-def _read(entry: LogEntry) -> LoggedRequest | None:
+def _decode_request(entry: LogEntry) -> LoggedRequest | None:
     """Returns None for an entry that does not affect the keys."""
     if entry.type or not entry.data:  # a membership change, or a new leader's empty entry
         return None
@@ -145,14 +144,14 @@ def _read(entry: LogEntry) -> LoggedRequest | None:
             return logged
     except DecodeError:
         pass
-    _check_old(entry)
+    _check_v2_request(entry)
     return None
 
 
-def _agreed(said: bytes) -> str:
+def _decode_cluster_version(data: bytes) -> str:
     """Decodes the cluster version. etcd's message starts like kvorum's."""
     try:
-        return ClusterVersion.FromString(said).version
+        return ClusterVersion.FromString(data).version
     except DecodeError:
         return ""
 
@@ -160,20 +159,22 @@ def _agreed(said: bytes) -> str:
 def _translate(logged: LoggedRequest) -> bytes:
     """The data of the equivalent kvorum entry."""
     name = logged.WhichOneof("request")
-    if name is None or name in _CHANGES_NOTHING:
+    if name is None or name in _NO_OP_REQUESTS:
         return b""
     request: Message = getattr(logged, name)
     if name == "lease_grant":
         logged.lease_grant.TTL = max(logged.lease_grant.TTL, LEASE_TTL_MIN_S)
-    asker = logged.header
-    user = pack_user(asker.username, asker.auth_revision, AuthMethod.CLAIM) if asker.username else b""
-    return pack_batch(Process.FRONT, 0, _NOBODY, 1, [pack_record(_OPS[name], request.SerializeToString(), user)])
+    header = logged.header
+    user = pack_user(header.username, header.auth_revision, AuthMethod.CLAIM) if header.username else b""
+    return pack_batch(
+        Process.FRONT, 0, _NO_INCARNATION, 1, [pack_record(_OPS[name], request.SerializeToString(), user)]
+    )
 
 
-def _check_old(entry: LogEntry) -> None:
+def _check_v2_request(entry: LogEntry) -> None:
     """etcd up to 3.5 publishes member attributes in an older format, which affects no keys."""
     try:
-        if OldRequest.FromString(entry.data).method in _OLD_METHODS:
+        if OldRequest.FromString(entry.data).method in _V2_METHODS:
             return
     except DecodeError:
         pass

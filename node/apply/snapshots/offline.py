@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvorum.node import membership
 from kvorum.node.apply.machine import alarms, lessor
 from kvorum.node.apply.machine.auth import rows as auth_rows
-from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.machine.state_machine import BrokenInvariant, StateMachine
 from kvorum.node.apply.mvcc.database import Database
@@ -15,7 +15,7 @@ from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.backup.page import Damaged
 from kvorum.node.check import has_put
-from kvorum.node.links.frames import Kind, Process, pack
+from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.pb.rpc_pb2 import TxnRequest
 
 
@@ -25,12 +25,14 @@ class OfflineStore:
     def __init__(self, database: Database) -> None:
         self.lessor = lessor.Lessor()
         self.store = Store(database, self.lessor, HeaderFields(0, 0, 0))
-        self.lessor.restore(*map(database.table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE)))
-        self.alarms = alarms.Alarms(database.table(alarms.TABLE))
-        self.users = AuthStore(database.table(auth_rows.TABLE))
+        self.lessor.restore(
+            *map(database.scan_table, (lessor.LEASE_TABLE, lessor.ATTACHED_TABLE, lessor.CHECKPOINT_TABLE))
+        )
+        self.alarms = alarms.Alarms(database.scan_table(alarms.TABLE))
+        self.users = AuthStore(database.scan_table(auth_rows.TABLE))
 
-    def machine(
-        self, guard: Authorizer | None = None, may_grow: Callable[[TxnRequest], bool] = has_put
+    def new_machine(
+        self, authorizer: Authorizer | None = None, may_grow: Callable[[TxnRequest], bool] = has_put
     ) -> StateMachine:
         """A machine whose member id and incarnation match no request, so that it produces no responses."""
         return StateMachine(
@@ -38,18 +40,18 @@ class OfflineStore:
             incarnation=1,
             store=self.store,
             lessor=self.lessor,
-            membership=membership.Membership(self.store.database.table(membership.TABLE)),
+            membership=membership.Membership(self.store.database.scan_table(membership.TABLE)),
             alarms=self.alarms,
             users=self.users,
-            physical=_NoClients(),
-            guard=guard,
+            compaction_waiters=_NoClients(),
+            authorizer=authorizer,
             may_grow=may_grow,
         )
 
 
-def execute(machine: StateMachine, entries: bytes) -> None:
-    """Executes and commits entries, each an `ENTRY_HEADER` and its data. Raises Damaged."""
-    machine.load(pack(Process.RAFT, Kind.ENTRIES, 0, entries))
+def execute_entries(machine: StateMachine, entries: bytes) -> None:
+    """Executes and commits entries, each an `ENTRY_HEADER` and its data. Raises CorruptFile."""
+    machine.load_frame(pack_frame(Process.RAFT, Kind.ENTRIES, 0, entries))
     try:
         while not machine.step():
             pass
@@ -64,5 +66,5 @@ def execute(machine: StateMachine, entries: bytes) -> None:
 class _NoClients:
     """See CompactionWaiters."""
 
-    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
+    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         raise AssertionError("no client waits for a request that is executed offline")

@@ -13,8 +13,8 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.v2 import render
-from kvorum.node.apply.v2.children import Children
-from kvorum.node.apply.v2.rows import NAME_AT, NODES, Node, children_of, unpack_node
+from kvorum.node.apply.v2.children import ChildrenCache
+from kvorum.node.apply.v2.rows import NAME_AT, NODES, Node, children_prefix, unpack_node
 from kvorum.node.links.v2 import RECURSIVE, Request
 
 SLICE_BYTES: Final = 1 << 20
@@ -41,57 +41,57 @@ class Listing(SlicedRead):
         node: Node,
         *,
         is_sliced: bool,
-        children: Children | None = None,
+        children: ChildrenCache | None = None,
     ) -> None:
         self._pieces = [head + b'{"action":"get","node":']
         self._size_bytes = 0
-        self._parts = _Walk(database, request, is_sliced, children).directory(request.path, node)
+        self._parts = _Walk(database, request, is_sliced, children).render_directory(request.path, node)
 
     @property
     def expected_bytes(self) -> int:
         return self._size_bytes
 
     def step(self, rows: int) -> bytes | None:
-        pieces = self.pieces(rows)
+        pieces = self.step_in_pieces(rows)
         return None if pieces is None else b"".join(pieces)
 
-    def pieces(self, rows: int) -> list[bytes] | None:
+    def step_in_pieces(self, rows: int) -> list[bytes] | None:
         parts: list[bytes] = []
-        count, until_bytes = 1 + rows // ROWS_PER_NODE, self._size_bytes + SLICE_BYTES
+        count, limit_bytes = 1 + rows // ROWS_PER_NODE, self._size_bytes + SLICE_BYTES
         for part in islice(self._parts, count):
             parts.append(part)
             self._size_bytes += len(part)
-            if self._size_bytes >= until_bytes:
+            if self._size_bytes >= limit_bytes:
                 break
         if self._size_bytes > MAX_BYTES:
             text = f"the listing exceeds {MAX_BYTES} bytes: {V2_LISTING_ADVICE}"
             raise ApiError(Status(Code.RESOURCE_EXHAUSTED, text))
         self._pieces.append(b"".join(parts))
-        return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < until_bytes else None
+        return [*self._pieces, b"}\n"] if len(parts) < count and self._size_bytes < limit_bytes else None
 
 
 class _Walk:
     """Each iterator has a view of its own, so the levels of a sliced walk share one. Others use bounded iterators,
     which do not run into the tombstones of the next directory."""
 
-    def __init__(self, database: Database, request: Request, is_sliced: bool, children: Children | None) -> None:
+    def __init__(self, database: Database, request: Request, is_sliced: bool, children: ChildrenCache | None) -> None:
         self._database = database
         self._children = None if is_sliced else children  # it follows later writes
-        self._starts = children.starts() if children and is_sliced else {}
+        self._starts = children.scan_starts() if children and is_sliced else {}
         self._recursive = bool(request.flags & RECURSIVE)
         self._seeker = database.seeker() if is_sliced and self._recursive else None
         self._uncommitted = sorted(item for item in database.pending.items() if item[0].startswith(NODES))
         self._now_ns = request.now_ns
         self._seeks = 0
 
-    def directory(self, path: bytes, node: Node) -> Iterator[bytes]:
+    def render_directory(self, path: bytes, node: Node) -> Iterator[bytes]:
         """Yields at least once per node."""
-        yield render.opening(path, node, self._now_ns)
-        prefix = children_of(node.directory)
+        yield render.node_prefix(path, node, self._now_ns)
+        prefix = children_prefix(node.directory)
         if self._children is not None:
-            children = self._children.of(node.directory, self._scan)
+            children = self._children.iterate(node.directory, self._scan)
         else:
-            rows = self._scan(self._starts.get(prefix, prefix), children_of(node.directory + 1))
+            rows = self._scan(self._starts.get(prefix, prefix), children_prefix(node.directory + 1))
             children = ((row, unpack_node(data)) for row, data in rows)
         separator = b',"nodes":['
         for row, child in children:
@@ -101,18 +101,18 @@ class _Walk:
             child_path = b"%b/%b" % (path, row[NAME_AT:])
             if child.directory and self._recursive:
                 yield separator
-                yield from self.directory(child_path, child)
+                yield from self.render_directory(child_path, child)
             else:
-                yield separator + render.whole(child_path, child, self._now_ns)
+                yield separator + render.node_json(child_path, child, self._now_ns)
             separator = b","
-        yield (b"]" if separator == b"," else b"") + render.closing(node)
+        yield (b"]" if separator == b"," else b"") + render.node_suffix(node)
 
     def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         if start == end:
             return iter(())
         first, after = (bisect_left(self._uncommitted, (row,)) for row in (start, end))
         seeker = self._seeker
-        committed = self._database.committed(start, end) if seeker is None else self._seek(seeker, start, end)
+        committed = self._database.scan_committed(start, end) if seeker is None else self._seek(seeker, start, end)
         return overlay(committed, self._uncommitted[first:after])
 
     def _seek(self, seeker: Seeker, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

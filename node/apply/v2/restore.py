@@ -16,11 +16,11 @@ _BATCH_BYTES = 1 << 20
 
 
 def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: int) -> None:
-    """Writes a bucket's rows, and adds `bump` to the index, as to the v3 revision. Raises Damaged."""
+    """Writes a bucket's rows, and adds `bump` to the index, as to the v3 revision. Raises CorruptFile."""
     batch, size_bytes = [], 0
     try:
         for key, value in rows:
-            database.need_format(V2_FORMAT)
+            database.require_format(V2_FORMAT)
             row = V2 + key
             if row.startswith(NODES):
                 unpack_node(value)

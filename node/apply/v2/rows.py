@@ -1,6 +1,6 @@
 """The rows of the v2 tree. All start with `V2`, and numbers are big-endian.
 
-- `2m`: the tree's `State`
+- `2m`: the tree's `TreeState`
 - `2n` + the parent directory's ID + name: a `Node`
 - `2e` + deadline + parent ID + name: the path of a node with a TTL
 - `2g` + sequence: a removed directory's ID, and the name at which the deletion of its children continues
@@ -71,7 +71,7 @@ def unpack_node(data: bytes) -> Node:
     return tuple.__new__(Node, (*_NODE.unpack_from(data), data[_NODE.size :]))  # skips the constructor's 0.3 us
 
 
-def children_of(directory: int) -> bytes:
+def children_prefix(directory: int) -> bytes:
     """The prefix of a directory's children."""
     return NODES + directory.to_bytes(8)
 
@@ -81,19 +81,19 @@ def deadline_row(row: bytes, node: Node) -> bytes:
     return DEADLINES + node.deadline_ns.to_bytes(8) + row[len(NODES) :]
 
 
-def size_of(row: bytes, node: Node) -> int:
+def quota_bytes_of(row: bytes, node: Node) -> int:
     """The bytes that a node counts toward the quota."""
     size_bytes = len(row) + _NODE.size + len(node.value)
     return size_bytes + len(row) + 8 + node.path_bytes if node.deadline_ns else size_bytes
 
 
-def end_of(table: bytes) -> bytes:
+def table_end(table: bytes) -> bytes:
     """The exclusive upper bound of a table."""
     return table[:-1] + bytes((table[-1] + 1,))
 
 
 @dataclass(slots=True)
-class State:
+class TreeState:
     """The tree's counters. Events before `window_floor` are gone; `garbage_head` to `garbage_tail` is a queue."""
 
     index: int = FIRST_INDEX - 1
@@ -110,7 +110,7 @@ class State:
         return _STATE.pack(*numbers, self.size_bytes, *self.counts.values())
 
     @classmethod
-    def unpack(cls, data: bytes | None) -> State:
+    def unpack(cls, data: bytes | None) -> TreeState:
         """The inverse of `pack`; an empty tree's for None. Raises struct.error."""
         if data is None:
             return cls()

@@ -10,9 +10,19 @@ from typing import Final
 
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.v2 import render, rows
-from kvorum.node.apply.v2.children import Children
-from kvorum.node.apply.v2.rows import DEADLINES, GARBAGE, NAME_AT, NODES, ROOT, Node, State, children_of, unpack_node
-from kvorum.node.apply.v2.window import Window
+from kvorum.node.apply.v2.children import ChildrenCache
+from kvorum.node.apply.v2.rows import (
+    DEADLINES,
+    GARBAGE,
+    NAME_AT,
+    NODES,
+    ROOT,
+    Node,
+    TreeState,
+    children_prefix,
+    unpack_node,
+)
+from kvorum.node.apply.v2.window import EventWindow
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import DIR, OF_DIRECTORY, RECURSIVE, REFRESH, REMOVAL, Action, KeysError, Request
 
@@ -23,7 +33,7 @@ DIRECTORY_COST: Final = 8 * ROW_COST
 EXPIRY_COST: Final = 4 * ROW_COST
 """A sweep takes about 2 ms. Each step is charged this much on top of the value that it reads."""
 
-NAMES: Final[dict[int, bytes]] = {
+ACTION_NAMES: Final[dict[int, bytes]] = {
     Action.SET: b"set",
     Action.CREATE: b"create",
     Action.CREATE_IN_ORDER: b"create",
@@ -47,10 +57,10 @@ class Tree:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self.state = State.unpack(database.get(rows.STATE))
-        self.window = Window(database, self.state)
+        self.state = TreeState.unpack(database.get(rows.STATE))
+        self.window = EventWindow(database, self.state)
         self._cache: dict[bytes, Node] = {}  # by row
-        self.children = Children(self._existing)
+        self.children = ChildrenCache(self._load_existing)
         self._read_bytes = 0
         self._no_deadline_before_ns = 0  # a scan from the table's start would pass all its tombstones
 
@@ -75,7 +85,7 @@ class Tree:
             if not node.directory:
                 raise KeysError(v2.NOT_A_DIRECTORY, path[:end])
             end += 1 + len(name)
-            row = children_of(node.directory) + name
+            row = children_prefix(node.directory) + name
             found = self._cache.get(row) or self._load(row)
             if found is None:
                 return row, None, end
@@ -88,24 +98,24 @@ class Tree:
             return None
         node = unpack_node(data)
         self._read_bytes += len(data)
-        self._remember(row, node)
+        self._cache_node(row, node)
         return node
 
-    def _existing(self, row: bytes) -> Node:
+    def _load_existing(self, row: bytes) -> Node:
         if (node := self._cache.get(row) or self._load(row)) is None:
-            raise self._database.missing(row)
+            raise self._database.missing_row_error(row)
         return node
 
     def nodes(self) -> Iterator[Node]:
         """All nodes but the root. The iterator is invalid after a write."""
         directories = [ROOT.directory]
         while directories:
-            for _, node in self.children.of(directories.pop(), self._database.scan):
+            for _, node in self.children.iterate(directories.pop(), self._database.scan):
                 yield node
                 if node.directory:
                     directories.append(node.directory)
 
-    def _remember(self, row: bytes, node: Node) -> None:
+    def _cache_node(self, row: bytes, node: Node) -> None:
         if len(row) + len(node.value) <= CACHED_NODE_BYTES:
             if len(self._cache) >= CACHED_NODES:
                 self._cache.clear()
@@ -118,7 +128,7 @@ class Tree:
 
     # requests
 
-    def grows(self, request: Request) -> bool:
+    def may_grow(self, request: Request) -> bool:
         """Whether a request that sets a node could make the tree larger."""
         if request.action == _CREATE_IN_ORDER:
             return True
@@ -127,7 +137,7 @@ class Tree:
         except KeysError:
             return request.action in (Action.SET, Action.CREATE)
         new = old._replace(deadline_ns=request.deadline_ns, path_bytes=len(request.path), value=request.value)
-        return request.action != Action.CREATE and rows.size_of(row, new) > rows.size_of(row, old)
+        return request.action != Action.CREATE and rows.quota_bytes_of(row, new) > rows.quota_bytes_of(row, old)
 
     def write(self, request: Request) -> tuple[int, bytes]:
         """The HTTP status and body. Raises KeysError."""
@@ -138,15 +148,15 @@ class Tree:
             return self._create(request)
         row, old = self.find(request.path)
         if action in (Action.COMPARE_AND_SWAP, Action.COMPARE_AND_DELETE):
-            _compare(request, old)
+            _check_compare(request, old)
         if action <= Action.COMPARE_AND_SWAP:
             return 200, self._update(request, row, old)
         if old.directory and not request.flags & RECURSIVE:
             if not request.flags & DIR:
                 raise KeysError(v2.NOT_A_FILE, request.path)
-            if next(self.children.of(old.directory, self._database.scan), None):
+            if next(self.children.iterate(old.directory, self._database.scan), None):
                 raise KeysError(v2.NOT_EMPTY, request.path)
-        return 200, self._remove(NAMES[action], request.path, row, old, request.now_ns)
+        return 200, self._remove(ACTION_NAMES[action], request.path, row, old, request.now_ns)
 
     def _create(self, request: Request) -> tuple[int, bytes]:
         action, path, flags, now_ns, deadline_ns, _, _, value = request
@@ -168,12 +178,14 @@ class Tree:
         for name in path[end:].split(b"/")[1:]:
             parent = Node(index, index, 0, self._new_directory(), 0, b"")
             self._put_rows(row, parent, b"")
-            row = children_of(parent.directory) + name
+            row = children_prefix(parent.directory) + name
         directory = self._new_directory() if flags & DIR else 0
         node = Node(index, index, deadline_ns, directory, len(path), b"" if directory else value)
         self._put_rows(row, node, path)
-        json = _event(NAMES[action], render.whole(path, node, now_ns), old and render.whole(path, old, now_ns))
-        self._advance(None if is_refresh else 0, path, json)
+        json = _event_json(
+            ACTION_NAMES[action], render.node_json(path, node, now_ns), old and render.node_json(path, old, now_ns)
+        )
+        self._advance_index(None if is_refresh else 0, path, json)
         return 201 if old is None else 200, json
 
     def _update(self, request: Request, row: bytes, old: Node) -> bytes:
@@ -184,17 +196,21 @@ class Tree:
         node = Node(old.created, self.state.index + 1, deadline_ns, old.directory, len(path), value)
         self._delete_rows(row, old)
         self._put_rows(row, node._replace(modified=old.modified) if old.directory else node, path)
-        json = _event(NAMES[action], render.whole(path, node, now_ns), render.whole(path, old, now_ns))
-        self._advance(None if flags & REFRESH else 0, path, json)
+        json = _event_json(
+            ACTION_NAMES[action], render.node_json(path, node, now_ns), render.node_json(path, old, now_ns)
+        )
+        self._advance_index(None if flags & REFRESH else 0, path, json)
         return json
 
     def _remove(self, action: bytes, path: bytes, row: bytes, old: Node, now_ns: int) -> bytes:
-        self._discard(row, old)
-        json = _event(action, render.removed(path, old, self.state.index + 1), render.whole(path, old, now_ns))
-        self._advance(REMOVAL | OF_DIRECTORY if old.directory else REMOVAL, path, json)
+        self._delete_node(row, old)
+        json = _event_json(
+            action, render.removed_node_json(path, old, self.state.index + 1), render.node_json(path, old, now_ns)
+        )
+        self._advance_index(REMOVAL | OF_DIRECTORY if old.directory else REMOVAL, path, json)
         return json
 
-    def _advance(self, event_flags: int | None, path: bytes, json: bytes) -> None:
+    def _advance_index(self, event_flags: int | None, path: bytes, json: bytes) -> None:
         self.state.index += 1
         if event_flags is not None:
             self.window.add(event_flags, path, json)
@@ -207,9 +223,9 @@ class Tree:
 
     def _put_rows(self, row: bytes, node: Node, path: bytes) -> None:
         self._database.pending[row] = rows.pack_node(node)
-        self._remember(row, node)
+        self._cache_node(row, node)
         self.children.add(row)
-        self.state.size_bytes += rows.size_of(row, node)
+        self.state.size_bytes += rows.quota_bytes_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = path
             self._no_deadline_before_ns = min(self._no_deadline_before_ns, node.deadline_ns)
@@ -218,15 +234,15 @@ class Tree:
         self._database.pending[row] = None
         self._cache.pop(row, None)
         self.children.remove(row)
-        self.state.size_bytes -= rows.size_of(row, node)
+        self.state.size_bytes -= rows.quota_bytes_of(row, node)
         if node.deadline_ns:
             self._database.pending[rows.deadline_row(row, node)] = None
 
-    def _discard(self, row: bytes, node: Node) -> None:
+    def _delete_node(self, row: bytes, node: Node) -> None:
         """Deletes a node, and leaves its children to `sweep`."""
         self._delete_rows(row, node)
         if node.directory:
-            self._database.pending[GARBAGE + self.state.garbage_tail.to_bytes(8)] = children_of(node.directory)
+            self._database.pending[GARBAGE + self.state.garbage_tail.to_bytes(8)] = children_prefix(node.directory)
             self.state.garbage_tail += 1
 
     # sweeps
@@ -242,48 +258,48 @@ class Tree:
 
     def sweep(self, now_ns: int) -> None:
         """Expires the nodes that are due, earliest first, and then deletes garbage, up to SWEEP_COST."""
-        left = self._expire(now_ns, SWEEP_COST)
-        while left > 0 and self.state.garbage_head < self.state.garbage_tail:
-            left = self._collect(left - DIRECTORY_COST)
+        budget = self._expire(now_ns, SWEEP_COST)
+        while budget > 0 and self.state.garbage_head < self.state.garbage_tail:
+            budget = self._collect_garbage(budget - DIRECTORY_COST)
 
     def _deadlines(self) -> Iterator[tuple[bytes, bytes]]:
-        return self._database.scan(DEADLINES + self._no_deadline_before_ns.to_bytes(8), rows.end_of(DEADLINES))
+        return self._database.scan(DEADLINES + self._no_deadline_before_ns.to_bytes(8), rows.table_end(DEADLINES))
 
-    def _expire(self, now_ns: int, left: int) -> int:
+    def _expire(self, now_ns: int, budget: int) -> int:
         for deadline_row, path in self._deadlines():
             self._no_deadline_before_ns = _deadline_of(deadline_row)
-            if left <= 0 or now_ns < self._no_deadline_before_ns:
-                return left
-            left -= EXPIRY_COST
+            if budget <= 0 or now_ns < self._no_deadline_before_ns:
+                return budget
+            budget -= EXPIRY_COST
             row = NODES + deadline_row[NAME_AT:]
             if self.row_of(path) == row:
                 node = self.find(path)[1]
-                left -= len(node.value)
+                budget -= len(node.value)
                 self._remove(b"expire", path, row, node, now_ns)
                 self.state.counts["expireCount"] += 1
             else:  # it is below a removed directory
                 self._database.pending[deadline_row] = None
         self._no_deadline_before_ns = _NEVER
-        return left
+        return budget
 
-    def _collect(self, left: int) -> int:
+    def _collect_garbage(self, budget: int) -> int:
         """Deletes children of the first removed directory."""
         queue_row = GARBAGE + self.state.garbage_head.to_bytes(8)
         start = self._database.get(queue_row)
         if start is None:
-            raise self._database.missing(queue_row)
-        for row, data in self._database.scan(start, children_of(int.from_bytes(start[len(NODES) : NAME_AT]) + 1)):
-            if left <= 0:
+            raise self._database.missing_row_error(queue_row)
+        for row, data in self._database.scan(start, children_prefix(int.from_bytes(start[len(NODES) : NAME_AT]) + 1)):
+            if budget <= 0:
                 self._database.pending[queue_row] = row
-                return left
-            left -= ROW_COST + len(data)
-            self._discard(row, unpack_node(data))
+                return budget
+            budget -= ROW_COST + len(data)
+            self._delete_node(row, unpack_node(data))
         self._database.pending[queue_row] = None
         self.state.garbage_head += 1
-        return left
+        return budget
 
 
-def _compare(request: Request, node: Node) -> None:
+def _check_compare(request: Request, node: Node) -> None:
     if node.directory:
         raise KeysError(v2.NOT_A_FILE, request.path)
     failed = []
@@ -295,7 +311,7 @@ def _compare(request: Request, node: Node) -> None:
         raise KeysError(v2.COMPARE_FAILED, b" ".join(failed))
 
 
-def _event(action: bytes, node: bytes, previous: bytes | None) -> bytes:
+def _event_json(action: bytes, node: bytes, previous: bytes | None) -> bytes:
     if previous is None:
         return b'{"action":"%b","node":%b}\n' % (action, node)
     return b'{"action":"%b","node":%b,"prevNode":%b}\n' % (action, node, previous)

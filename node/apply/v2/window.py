@@ -8,8 +8,8 @@ from itertools import takewhile
 from typing import Final, NamedTuple
 
 from kvorum.node.apply.mvcc.database import Database
-from kvorum.node.apply.v2.rows import EVENTS, State, end_of
-from kvorum.node.links.v2 import EVENT, INDEX_CLEARED, OF_DIRECTORY, REMOVAL, KeysError, reaches
+from kvorum.node.apply.v2.rows import EVENTS, TreeState, table_end
+from kvorum.node.links.v2 import EVENT, INDEX_CLEARED, OF_DIRECTORY, REMOVAL, KeysError, watch_matches
 
 # These limits decide which rows are stored, so a change needs a capability.
 WINDOW_INDEXES: Final = 1000
@@ -24,17 +24,17 @@ class _Entry(NamedTuple):
     size_bytes: int
 
 
-class Window:
+class EventWindow:
     """The events of the last WINDOW_INDEXES indexes. A refresh takes an index, but has no event."""
 
-    def __init__(self, database: Database, state: State) -> None:
+    def __init__(self, database: Database, state: TreeState) -> None:
         self._database = database
         self._state = state
-        self._entries = deque(sorted(_entry(event) for _, event in database.scan(EVENTS, end_of(EVENTS))))
+        self._entries = deque(sorted(_parse_entry(event) for _, event in database.scan(EVENTS, table_end(EVENTS))))
         self.size_bytes = sum(entry.size_bytes for entry in self._entries)
 
     @property
-    def oldest(self) -> int:
+    def oldest_index(self) -> int:
         """The lowest index that a watch can start from."""
         return max(self._state.window_floor, self._state.index - WINDOW_INDEXES + 1)
 
@@ -43,22 +43,22 @@ class Window:
         index = self._state.index
         event = EVENT.pack(index, flags, len(path)) + path + json
         self.size_bytes += len(event)
-        entries, oldest = self._entries, self.oldest
-        while entries and (entries[0].number < oldest or self.size_bytes > WINDOW_BYTES):
+        entries, oldest_index = self._entries, self.oldest_index
+        while entries and (entries[0].number < oldest_index or self.size_bytes > WINDOW_BYTES):
             dropped = entries.popleft()
             self.size_bytes -= dropped.size_bytes
-            self._database.pending[_row(dropped.number)] = None
+            self._database.pending[_event_row(dropped.number)] = None
             self._state.window_floor = max(self._state.window_floor, dropped.number + 1)
         entries.append(_Entry(index, flags, path, len(event)))
-        self._database.pending[_row(index)] = event
+        self._database.pending[_event_row(index)] = event
 
-    def first(self, watched: bytes, start: int, *, recursive: bool) -> bytes | None:
+    def first_match(self, watched: bytes, start: int, *, recursive: bool) -> bytes | None:
         """The first event for a watch from this index on. Raises KeysError."""
-        if start < self.oldest:
-            raise KeysError(INDEX_CLEARED, f"the requested history has been cleared [{self.oldest}/{start}]")
+        if start < self.oldest_index:
+            raise KeysError(INDEX_CLEARED, f"the requested history has been cleared [{self.oldest_index}/{start}]")
         for entry in self._entries_from(start):
             removes_parent = entry.flags == REMOVAL | OF_DIRECTORY and watched.startswith(entry.path + b"/")
-            if removes_parent or reaches(watched, entry.path, recursive=recursive):
+            if removes_parent or watch_matches(watched, entry.path, recursive=recursive):
                 return self._load(entry)
         return None
 
@@ -70,17 +70,17 @@ class Window:
         return reversed(list(takewhile(lambda entry: entry.number >= start, reversed(self._entries))))
 
     def _load(self, entry: _Entry) -> bytes:
-        row = _row(entry.number)
+        row = _event_row(entry.number)
         if (event := self._database.get(row)) is None:
-            raise self._database.missing(row)
+            raise self._database.missing_row_error(row)
         return event
 
 
-def _row(index: int) -> bytes:
+def _event_row(index: int) -> bytes:
     """Reusing rows lets RocksDB drop most events in its memtable."""
     return EVENTS + (index % WINDOW_INDEXES).to_bytes(2)
 
 
-def _entry(event: bytes) -> _Entry:
+def _parse_entry(event: bytes) -> _Entry:
     index, flags, path_bytes = EVENT.unpack_from(event)
     return _Entry(index, flags, event[EVENT.size : EVENT.size + path_bytes], len(event))

@@ -10,14 +10,14 @@ from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Frame
 
 
-class Execution:
+class EntryExecutor:
     """A FIFO queue of entry frames being applied."""
 
-    def __init__(self, machine: StateMachine, times: ApplyTimer, now: Callable[[], float]) -> None:
+    def __init__(self, machine: StateMachine, timer: ApplyTimer, now: Callable[[], float]) -> None:
         self._machine = machine
-        self._times = times
+        self._timer = timer
         self._now = now
-        self._waiting: deque[Frame] = deque()
+        self._queue: deque[Frame] = deque()
         self._loaded: Frame | None = None
         self._executed: dict[int, int] = {}
         self.executed_bytes = 0
@@ -25,35 +25,34 @@ class Execution:
 
     def add(self, frame: Frame) -> None:
         """Queues a frame of entries."""
-        self._waiting.append(frame)
+        self._queue.append(frame)
 
     @property
-    def any_left(self) -> bool:
-        """Whether something is left to be executed."""
-        return bool(self._waiting) or self._loaded is not None
+    def has_work(self) -> bool:
+        return bool(self._queue) or self._loaded is not None
 
-    def run(self, now: float, until: float, respond: Callable[[], bool]) -> bool:
+    def run(self, now: float, deadline: float, respond: Callable[[], bool]) -> bool:
         """Executes until that time, and at least one slice. Returns the result of `respond`, which is called once,
         before the metrics of the last slice are updated."""
         machine = self._machine
-        waiting = self._waiting
+        queue = self._queue
         while True:
-            requests = machine.requests
+            requests = machine.executed_requests
             frame = self._loaded
             if frame is None:
-                frame = self._loaded = waiting.popleft()
-                machine.load(frame.data)
+                frame = self._loaded = queue.popleft()
+                machine.load_frame(frame.data)
             is_done = machine.step()
             before, now = now, self._now()
-            is_last = now >= until or (is_done and not waiting)
+            is_last = now >= deadline or (is_done and not queue)
             result = is_last and respond()
             if is_done:
                 self._loaded = None
                 size_bytes = frame.end - frame.start
                 self.executed_bytes += size_bytes
                 self._executed[frame.kind] = self._executed.get(frame.kind, 0) + size_bytes
-            self._times.executed(now - before, machine.requests - requests, machine.failed)
-            machine.failed.clear()
+            self._timer.observe_slice(now - before, machine.executed_requests - requests, machine.failures_by_op)
+            machine.failures_by_op.clear()
             if is_last:
                 return result
 

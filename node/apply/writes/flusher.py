@@ -28,7 +28,7 @@ class Flushable(Protocol):
 class Flusher:
     """The flush scheduler, triggered by write volume. `run_in_thread` comes from `Host`.
 
-    `most_requests` may be below `FLUSH_REQUESTS`, because Raft snapshots need a flush (--snapshot-count).
+    `max_requests` may be below `FLUSH_REQUESTS`, because Raft snapshots need a flush (--snapshot-count).
     """
 
     def __init__(
@@ -36,10 +36,10 @@ class Flusher:
         database: Flushable,
         logger: Logger,
         run_in_thread: Callable[[str, Callable[[], None]], Job],
-        most_requests: int = FLUSH_REQUESTS,
+        max_requests: int = FLUSH_REQUESTS,
     ) -> None:
         self._database = database
-        self._max_requests = most_requests
+        self._max_requests = max_requests
         self._logger = logger
         self._run_in_thread = run_in_thread
         self._thread: Job | None = None
@@ -50,16 +50,16 @@ class Flusher:
         self._in_flight = (0, 0)
         self._not_before = 0.0
 
-    def wrote(self, requests: int, size_bytes: int) -> None:
+    def on_commit(self, requests: int, size_bytes: int) -> None:
         """Counts committed requests and their logged bytes."""
         self._requests += requests
         self._bytes += size_bytes
 
-    def request(self) -> None:
+    def request_flush(self) -> None:
         """Makes a flush due, however little was written."""
         self._bytes += FLUSH_BYTES
 
-    def tick(self, now: float, *, has_room: bool) -> int | None:
+    def tick(self, now: float, *, has_disk_space: bool) -> int | None:
         """Starts a flush if one is due. Returns the durable Raft index if it has advanced.
 
         No flush starts without disk space, because a failed flush blocks all writes for seconds. A flush that fails
@@ -82,7 +82,7 @@ class Flusher:
             self._not_before = now + RETRY_S
         self._in_flight = (0, 0)
         due = self._requests >= min(self._max_requests, FLUSH_REQUESTS) or self._bytes >= FLUSH_BYTES
-        if due and has_room and now >= self._not_before:
+        if due and has_disk_space and now >= self._not_before:
             self._in_flight = (self._requests, self._bytes)
             self._requests = self._bytes = 0
             self._thread = self._run_in_thread("flush", self._flush)

@@ -20,15 +20,15 @@ from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.machine.state_machine import Replies, StateMachine
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.timing import ApplyTimer
-from kvorum.node.apply.writes.execution import Execution
-from kvorum.node.apply.writes.speculative import Speculation, entry_of, reports_on
-from kvorum.node.links.frames import ANSWERS, KEPT, Frame, Kind, Process
+from kvorum.node.apply.writes.execution import EntryExecutor
+from kvorum.node.apply.writes.speculative import Speculation, entry_index_of, is_report_for
+from kvorum.node.links.frames import DEFERRED_REPLIES, SYNCED, Frame, Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals
 from kvorum.node.links.shared_indexes import SharedIndexes
 
-TURN_S: Final = 0.004
-"""Entries are executed for this long before other work gets a turn."""
+TIME_BUDGET_S: Final = 0.004
+"""Entries are executed for this long before other work runs."""
 
 DEFER_S: Final = 0.05
 DEFER_BYTES: Final = 256 << 10
@@ -41,7 +41,7 @@ RETRY_S: Final = 1.0
 _ENTRIES: Final = int(Kind.ENTRIES)
 
 
-class State(Enum):
+class PipelineState(Enum):
     """The durability state of the executed entries."""
 
     IDLE = auto()
@@ -54,10 +54,10 @@ class State(Enum):
     """The store rejects writes, for this or another reason. Reads continue; nothing more is executed."""
 
 
-IDLE: Final = State.IDLE
-COMMIT_DEFERRED: Final = State.COMMIT_DEFERRED
-AWAITING_WAL_SYNC: Final = State.AWAITING_WAL_SYNC
-DISK_FULL: Final = State.DISK_FULL
+IDLE: Final = PipelineState.IDLE
+COMMIT_DEFERRED: Final = PipelineState.COMMIT_DEFERRED
+AWAITING_WAL_SYNC: Final = PipelineState.AWAITING_WAL_SYNC
+DISK_FULL: Final = PipelineState.DISK_FULL
 
 
 class WritePipeline:
@@ -66,18 +66,18 @@ class WritePipeline:
     def __init__(
         self,
         machine: StateMachine,
-        times: ApplyTimer,
+        timer: ApplyTimer,
         links: Streams,
         indexes: SharedIndexes,
         host: Host,
         *,
         respond: Callable[[Replies], None],
-        others_wait: Callable[[], bool],
+        has_commit_waiters: Callable[[], bool],
         on_commit: Callable[[int, float], None],
         on_error: Callable[[Exception], None],
     ) -> None:
-        """`others_wait` tells whether more than its client waits for the executed entry. `on_commit` gets the logged
-        bytes and the duration of a commit; `on_error` the database's error, which it may raise."""
+        """`has_commit_waiters` returns whether anything besides its client waits for the executed entry. `on_commit`
+        receives the logged bytes and the duration of a commit; `on_error` the database's error, which it may raise."""
         self.state = IDLE
         self.commit_at = inf
         """When `commit` is due."""
@@ -87,12 +87,12 @@ class WritePipeline:
         self._database = machine.store.database
         self._links = links
         self._now = host.now
-        self._working = host.working
+        self._background_heartbeats = host.background_heartbeats
         self._respond = respond
-        self._others_wait = others_wait
+        self._has_commit_waiters = has_commit_waiters
         self._on_commit = on_commit
         self._on_error = on_error
-        self._entries = Execution(machine, times, host.now)
+        self._executor = EntryExecutor(machine, timer, host.now)
         self._speculation = Speculation(indexes, self._query_sync)
         self._unsynced: Frame | None = None  # an entry that is executed once the WAL holds it
 
@@ -108,42 +108,44 @@ class WritePipeline:
         kind = frame.kind
         unsynced = self._unsynced
         if unsynced is not None and (
-            kind in (Kind.ENTRIES, Kind.AHEAD) or (kind == Kind.KEPT and reports_on(frame, entry_of(unsynced)))
+            kind in (Kind.ENTRIES, Kind.SPECULATIVE_ENTRIES)
+            or (kind == Kind.SYNCED and is_report_for(frame, entry_index_of(unsynced)))
         ):
             self._unsynced = None
-            self._entries.add(unsynced)
+            self._executor.add(unsynced)
             self.has_entries = True
         if kind == _ENTRIES:
-            self._entries.add(frame)
+            self._executor.add(frame)
             self.has_entries = True
-        elif kind == Kind.AHEAD:
+        elif kind == Kind.SPECULATIVE_ENTRIES:
             self._unsynced = frame
-            self._query_sync(entry_of(frame))
+            self._query_sync(entry_index_of(frame))
         else:
-            assert kind in (Kind.KEPT, Kind.ANSWERED), f"apply got a frame of kind {kind}"
+            assert kind in (Kind.SYNCED, Kind.SYNCED_AND_REPLIED), f"apply got a frame of kind {kind}"
 
     def execute(self, now: float) -> None:
-        """Executes queued entries for up to `TURN_S`, and responds."""
+        """Executes queued entries for up to `TIME_BUDGET_S`, and responds."""
         if self.state is not DISK_FULL:
-            self._run(now, self._send_replies)
+            self._execute_slices(now, self._send_replies)
 
     def speculate(self, frame: Frame, now: float) -> bool:
-        """Executes the entry of an AHEAD frame before it is synced. False: not now; pass it to `on_frame`."""
+        """Executes the entry of a SPECULATIVE_ENTRIES frame before it is synced. Returns False if that is not possible
+        now; then pass the frame to `on_frame`."""
         if self.has_entries or now >= self.commit_at or self._unsynced is not None or self.state is DISK_FULL:
             return False
-        self._entries.add(frame)
-        lent = self._run(now, self._send_or_lend_replies)
-        index = entry_of(frame)
-        if self._speculation.is_answered(index):
+        self._executor.add(frame)
+        forwarded = self._execute_slices(now, self._send_or_forward_replies)
+        index = entry_index_of(frame)
+        if self._speculation.has_replied(index):
             self._machine.replies = {}
         else:
             self.state = AWAITING_WAL_SYNC
-            self._speculation.begin(index, lent=lent)
+            self._speculation.begin(index, forwarded=forwarded)
         return True
 
     def resume(self, arrivals: Arrivals, now: float) -> Arrivals | None:
         """In AWAITING_WAL_SYNC: None while the state lasts, then everything that has arrived during it."""
-        held = self._speculation.wait(arrivals, is_commit_due=now >= self.commit_at)
+        held = self._speculation.hold_until_synced(arrivals, is_commit_due=now >= self.commit_at)
         if held is not None:
             self.state = COMMIT_DEFERRED
             if self._speculation.raft_responded:
@@ -157,10 +159,10 @@ class WritePipeline:
         assert self.state is not AWAITING_WAL_SYNC, "the store must not get ahead of the WAL"
         if self.state is IDLE or (self.state is DISK_FULL and now < self.commit_at):
             return
-        began = self._now()
-        if self._write():
-            took_s = self._now() - began
-            executed = self._entries.take_executed()
+        started = self._now()
+        if self._commit_to_store():
+            took_s = self._now() - started
+            executed = self._executor.take_executed()
             for kind, size_bytes in executed.items():
                 self._links.consume(Process.RAFT, kind, size_bytes)
             self._on_commit(sum(executed.values()), took_s)
@@ -168,24 +170,24 @@ class WritePipeline:
     def close(self) -> None:
         """Commits, unless the WAL may lack an executed entry."""
         if self.state is not IDLE and (self.state is not AWAITING_WAL_SYNC or self._speculation.is_synced):
-            self._write()
+            self._commit_to_store()
 
-    def _run(self, now: float, respond: Callable[[], bool]) -> bool:
-        entries = self._entries
-        with self._working:
-            lent = entries.run(now, now + TURN_S, respond)
-        self.has_entries = entries.any_left
+    def _execute_slices(self, now: float, respond: Callable[[], bool]) -> bool:
+        executor = self._executor
+        with self._background_heartbeats:
+            forwarded = executor.run(now, now + TIME_BUDGET_S, respond)
+        self.has_entries = executor.has_work
         if self.state is IDLE:
             self.state = COMMIT_DEFERRED
             self.commit_at = now + DEFER_S
         rows = len(self._database.pending) + self._machine.named.uncommitted_requests
-        if self.has_entries or entries.executed_bytes >= DEFER_BYTES or rows >= DEFER_ROWS:
+        if self.has_entries or executor.executed_bytes >= DEFER_BYTES or rows >= DEFER_ROWS:
             self.commit_at = now
-        return lent
+        return forwarded
 
-    def _write(self) -> bool:
+    def _commit_to_store(self) -> bool:
         try:
-            with self._working:
+            with self._background_heartbeats:
                 self._machine.commit()
         except Exception as error:
             if not is_database_error(error):
@@ -205,21 +207,21 @@ class WritePipeline:
             self._respond(replies)
         return False
 
-    def _send_or_lend_replies(self) -> bool:
+    def _send_or_forward_replies(self) -> bool:
         """Returns whether raft got the responses; it takes only those of a whole entry for one front."""
         machine = self._machine
-        if machine.busy:
+        if machine.has_frame:
             return False
-        if self._speculation.take_answers(machine.applied_index):
+        if self._speculation.claim_replies(machine.applied_index):
             return self._send_replies()
         if len(machine.replies) != 1:
             return False
         ((front, replies),) = machine.replies.items()
         if front < Process.FRONT:
             return False
-        answers = ANSWERS.pack(machine.applied_index, front, self._others_wait()) + b"".join(replies)
-        self._links.send(Process.RAFT, Kind.ANSWERS, answers)
+        payload = DEFERRED_REPLIES.pack(machine.applied_index, front, self._has_commit_waiters()) + b"".join(replies)
+        self._links.send(Process.RAFT, Kind.DEFERRED_REPLIES, payload)
         return True
 
     def _query_sync(self, index: int) -> None:
-        self._links.send(Process.RAFT, Kind.KEPT_ASK, KEPT.pack(index))
+        self._links.send(Process.RAFT, Kind.SYNC_QUERY, SYNCED.pack(index))

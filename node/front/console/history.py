@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from kvorum.node.links.stats import SERIES, MetricValues, add
+from kvorum.node.links.stats import SERIES, MetricValues, add_metric_values
 
 REQUESTS: Final = "etcd_server_request_duration_seconds"
 ROUND_TRIPS: Final = "etcd_network_peer_round_trip_time_seconds"
@@ -49,7 +49,7 @@ class History:
         for given in figures:
             for name in (REQUESTS, "etcd_debugging_mvcc_events_total", *GAUGES.values()):
                 if name in given:
-                    total[name] = add(total[name], given[name]) if name in total else given[name]
+                    total[name] = add_metric_values(total[name], given[name]) if name in total else given[name]
         counted = _counted(total)
         sample: dict[str, Any] = {"at": round(unix_s, 1)}
         sample.update({name: total[series] for name, series in GAUGES.items() if series in total})

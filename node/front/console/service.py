@@ -27,7 +27,7 @@ from kvorum.node.front.member import (
     if_allowed,
     permit,
 )
-from kvorum.node.links.requests import OWN, Op
+from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse
 from kvorum.timers import CallLater
@@ -77,7 +77,7 @@ class ConsoleService:
         self._call_later(INTERVAL_S, self._sample)
 
     def _list_members(self, done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
-        self._member.calls.read(_Members(done), 0, Op.MEMBER_LIST, b"", user=OWN)
+        self._member.calls.read(_Members(done), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
     def _on_report(self, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:

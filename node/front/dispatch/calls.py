@@ -21,6 +21,7 @@ from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, stats_of
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import (
     ACCESS,
+    ACCESS_SEQUENCE,
     ACTIVE,
     AUTHENTICATED,
     DEFERRABLE,
@@ -30,7 +31,7 @@ from kvorum.node.links.requests import (
     IN_KEYSPACE,
     MORE,
     NEVER_PROPOSED,
-    OP_AT,
+    OP_OFFSET,
     PIECE,
     READ,
     RECORD,
@@ -39,7 +40,6 @@ from kvorum.node.links.requests import (
     STREAM_CREDIT,
     URGENT,
     USER,
-    USERS_SEQUENCE,
     V2_EVENTS_SEQUENCE,
     AuthMethod,
     Op,
@@ -54,7 +54,7 @@ from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
 from kvorum.wire.routes import RequestContext
 
 PUT: Final = Op.PUT
-REFUSED: Final = int(AuthMethod.REFUSED)
+REFUSED: Final = int(AuthMethod.REJECTED)
 
 MAX_PROPOSALS: Final = 20_000
 MAX_PROPOSAL_BYTES: Final = 64 << 20
@@ -174,7 +174,7 @@ class PendingCalls:
         self._records_bytes = 0
         self._others: list[int] = []  # the ops of the records other than puts
         self.request_s = Histograms("etcd_server_request_duration_seconds")
-        self._put_s = self.request_s.of(REQUEST_TYPES[PUT], "true")
+        self._put_s = self.request_s.labels(REQUEST_TYPES[PUT], "true")
         self._next_proposal = 1
         self._reads: list[bytes] = []
         self._next_read = FIRST_READ_SEQUENCE
@@ -391,9 +391,9 @@ class PendingCalls:
                         self._large.on_reply(sequence, call, body)
             elif code & MORE:
                 call = waiting.get(sequence)
-                if sequence == USERS_SEQUENCE and length > ACCESS.size:
+                if sequence == ACCESS_SEQUENCE and length > ACCESS.size:
                     self.on_keyspace(body)
-                elif sequence == USERS_SEQUENCE:
+                elif sequence == ACCESS_SEQUENCE:
                     self._auth_reported = True
                     self._set_access(*ACCESS.unpack(body))
                 elif sequence == V2_EVENTS_SEQUENCE:
@@ -486,7 +486,7 @@ class PendingCalls:
         """Records the latency of proposals that completed together, whatever their results."""
         if others:
             for op in REQUEST_TYPES.keys() & others:
-                self.request_s.of(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
+                self.request_s.labels(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
         if count > len(others):
             self._put_s.observe(took_s, count - len(others))
 
@@ -522,11 +522,11 @@ class PendingCalls:
     def _tell(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:
         """Logs a slow call. `reply` is empty for an error, and only the tail for a large reply."""
         sink, _, _, record, began_s = call
-        method = METHODS.get(record[OP_AT]) if record else None  # no record: a forwarded or internal request
+        method = METHODS.get(record[OP_OFFSET]) if record else None  # no record: a forwarded or internal request
         if method is not None:
             head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
             body = record[head.size + head.unpack_from(record)[3] :]
-            stats = partial(stats_of, record[OP_AT], body, reply, size_bytes)
+            stats = partial(stats_of, record[OP_OFFSET], body, reply, size_bytes)
             self.slow_calls.ended(sink, method, now - began_s, stats)
 
     def expire(self) -> None:
@@ -558,7 +558,7 @@ class PendingCalls:
 
     def _is_timed(self, sequence: int) -> bool:
         _, _, timed, record, _ = self._waiting[sequence]
-        return timed and record[OP_AT] not in UNTIMED
+        return timed and record[OP_OFFSET] not in UNTIMED
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
         """Fails all pending calls at shutdown."""
@@ -575,8 +575,8 @@ class PendingCalls:
                 self.failed += 1
                 call[0].fail(call[1], *status)
                 self._tell(sequence, call, b"", now)
-                if sequence < FIRST_CHANGE_SEQUENCE and call[3][OP_AT] in REQUEST_TYPES:
-                    self.request_s.of(REQUEST_TYPES[call[3][OP_AT]], "false").observe(now - call[4])
+                if sequence < FIRST_CHANGE_SEQUENCE and call[3][OP_OFFSET] in REQUEST_TYPES:
+                    self.request_s.labels(REQUEST_TYPES[call[3][OP_OFFSET]], "false").observe(now - call[4])
 
 
 def _fail_refused(sink: Sink, token: int, user: bytes) -> None:

@@ -45,7 +45,7 @@ class LargeReplies:
     def defer(self, sequence: int, call: Call) -> None:
         """The read is executed again when the budget allows it."""
         self._deferred[sequence] = call
-        if not self._budget.wait(_client(call[0]), call[0], partial(self._start, sequence)):
+        if not self._budget.add_waiter(_client(call[0]), call[0], partial(self._start, sequence)):
             del self._deferred[sequence]
             call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
 

@@ -14,7 +14,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.slow_log import METHODS
 from kvorum.node.links.frames import Kind, Process
-from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, Op, pack_read
+from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
 
 if TYPE_CHECKING:
     from kvorum.node.front.dispatch.calls import PendingCalls, Sink
@@ -131,7 +131,7 @@ class LeaseForwarder:
 
     def fail(self, number: int, code: int, text: str) -> None:
         """The request failed, or reached a member that is not the leader."""
-        if code != ELSEWHERE:
+        if code != NOT_LEADER:
             self._end([number], Status(code, text))
         elif number in self._asks:
             self._asks[number].sent_to = NOBODY  # retried at the next leader change or tick

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from kvorum import methods
-from kvorum.node.links.request_text import message_text, range_count, request_text, second_field
+from kvorum.node.links.request_text import format_request, format_serialized_request, range_count, second_field
 from kvorum.node.links.requests import Op
 from kvorum.node.slow_log import SlowLog, duration_text
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
@@ -76,17 +76,17 @@ def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stat
     """
     match op:
         case Op.PUT:
-            return Stats(1, len(request), 0, len(reply), message_text(PutRequest, request))
+            return Stats(1, len(request), 0, len(reply), format_serialized_request(PutRequest, request))
         case Op.RANGE:
-            text = message_text(RangeRequest, request)
+            text = format_serialized_request(RangeRequest, request)
             return Stats(0, len(request), range_count(reply), size_bytes or len(reply), text)
         case Op.DELETE_RANGE:
-            text = message_text(DeleteRangeRequest, request)
+            text = format_serialized_request(DeleteRangeRequest, request)
             return Stats(0, len(request), second_field(reply), len(reply), text)
         case Op.TXN | Op.TXN_READ:
             txn = TxnRequest.FromString(request)
             executed = (txn.success if second_field(reply) else txn.failure) if reply and not size_bytes else ()
             size = sum([one.ByteSize() for one in executed])
-            return Stats(len(executed), size, 0, size_bytes or len(reply), request_text(txn))
+            return Stats(len(executed), size, 0, size_bytes or len(reply), format_request(txn))
         case _:
             return Stats()

@@ -20,7 +20,7 @@ from prometheus_client.utils import floatToGoString
 
 from kvorum.errors import CODE_NAMES
 from kvorum.node.front.http.metrics import process_name
-from kvorum.node.links.stats import SERIES, MetricValues, Series, SeriesType, add
+from kvorum.node.links.stats import SERIES, MetricValues, Series, SeriesType, add_metric_values
 from kvorum.telemetry.prometheus import page_of
 
 BARE_COUNTERS: Final = tuple(
@@ -54,11 +54,11 @@ def render(by_process: Mapping[int, MetricValues], asked: Iterable[int], member:
     }
     for given in by_process.values():
         for name, figure in given.items():
-            figures[name] = add(figures[name], figure) if name in figures else figure
+            figures[name] = add_metric_values(figures[name], figure) if name in figures else figure
     if "grpc_server_started_total" in figures:
         codes = CODE_NAMES.values()
         ended = [[[code, *labels], 0] for labels, _ in figures["grpc_server_started_total"] for code in codes]
-        figures["grpc_server_handled_total"] = add(ended, figures["grpc_server_handled_total"])
+        figures["grpc_server_handled_total"] = add_metric_values(ended, figures["grpc_server_handled_total"])
     registry = CollectorRegistry()
     registry.register(MemberCollector(figures))
     PlatformCollector(registry)

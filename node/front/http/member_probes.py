@@ -10,7 +10,7 @@ from kvorum.errors import NOT_ACTIVE
 from kvorum.node.front.http.health_checks import Done
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import OWN, Op
+from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.node.processes.child import ChildContext
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -54,7 +54,7 @@ class LocalMemberView:
 
     def gather(self, done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
         """See MemberView."""
-        self._states.ask(set(self._processes), done)
+        self._states.query(set(self._processes), done)
 
     def processes(self) -> Sequence[int]:
         """See MemberView."""
@@ -74,7 +74,7 @@ class LocalMemberView:
     def range(self, serializable: bool, done: Done) -> None:
         """See MemberProbes."""
         probe = SERIALIZABLE_PROBE if serializable else PROBE
-        self._member.calls.read(ProbeSink(done, serializable), 0, Op.RANGE, probe, user=OWN)
+        self._member.calls.read(ProbeSink(done, serializable), 0, Op.RANGE, probe, user=INTERNAL_USER)
 
     def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
         """See MemberProbes."""
@@ -83,7 +83,7 @@ class LocalMemberView:
             apply = states.get(Process.APPLY)
             done(None if apply is None else apply["alarm_types"])
 
-        self._states.ask({Process.APPLY}, on_states)
+        self._states.query({Process.APPLY}, on_states)
 
     def storage(self, done: Callable[[str, str], None]) -> None:
         """See MemberProbes."""
@@ -94,7 +94,7 @@ class LocalMemberView:
                 error = error or "the raft process does not respond; a WAL sync may be stalled"
             done(damage, error)
 
-        self._states.ask({Process.RAFT, Process.APPLY}, on_states)
+        self._states.query({Process.RAFT, Process.APPLY}, on_states)
 
     def has_leader(self) -> bool:
         """See MemberProbes."""

@@ -6,7 +6,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.front.dispatch.calls import PendingCalls, Sink
-from kvorum.node.links.requests import ADDRESS, OWN, Op
+from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, Op
 
 
 class KeyspaceCalls:
@@ -15,7 +15,7 @@ class KeyspaceCalls:
     def __init__(self, calls: PendingCalls, keyspace_id: int, epoch: int) -> None:
         self._calls = calls
         self._address = ADDRESS.pack(keyspace_id, epoch)
-        self._user = OWN if epoch == ANY_EPOCH else b""
+        self._user = INTERNAL_USER if epoch == ANY_EPOCH else b""
         self.now = calls.now
         self.slow_calls = calls.slow_calls
         self.with_users = False

@@ -17,8 +17,8 @@ from kvorum.keyspaces import ANY_EPOCH
 from kvorum.node.corruption import PeerHash, StoreHash, Told, Verdict, compare_compaction, compare_now
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.member import Member
-from kvorum.node.links.hashes import read_reply
-from kvorum.node.links.requests import ADDRESS, LINEARIZABLE, OWN, Op
+from kvorum.node.links.hashes import decode_hash_reply
+from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 from kvorum.telemetry.log import Level, Logger
 
@@ -111,7 +111,7 @@ class KeyspaceChecker:
         self._after_id = 0
 
     def _check_current(self, entry: CatalogEntry) -> Steps[None]:
-        before = read_reply((yield from self._query(entry.id, Op.HASH_KV)))
+        before = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV)))
         revision = before.found.revision
         # At the compact revision, peers would return the hash from before that compaction (H8): get the current one.
         peers = yield partial(self._query_peers, entry.id, 0 if revision == before.found.compact_revision else revision)
@@ -119,7 +119,7 @@ class KeyspaceChecker:
             member_id: "at another revision" if isinstance(one, PeerHash) and one.found.revision != revision else one
             for member_id, one in peers.items()
         }
-        after = read_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
+        after = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
         self._report(entry, before.found, peers, compare_now(self._member.member_id, before, peers, after))
 
     def _check_compaction(self, entry: CatalogEntry) -> Steps[None]:
@@ -134,7 +134,9 @@ class KeyspaceChecker:
     def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
         """Reads from this member. Raises ApiError."""
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        reply: bytes | Status = yield lambda done: self._read(CallbackSink(done), 0, op, body, flags, OWN, address)
+        reply: bytes | Status = yield lambda done: self._read(
+            CallbackSink(done), 0, op, body, flags, INTERNAL_USER, address
+        )
         if isinstance(reply, Status):
             raise ApiError(reply)
         return reply

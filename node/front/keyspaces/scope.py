@@ -21,7 +21,7 @@ from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import Snapshots
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
-from kvorum.node.links.requests import OWN, REJECTIONS
+from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
 from kvorum.node.links.state import StateQueries
 
 OPERATOR_UNARY: Final = (
@@ -54,10 +54,10 @@ class _OperatorTokens:
     epoch = 0
 
     def find(self, _text: str) -> bytes:
-        return OWN
+        return INTERNAL_USER
 
     def ask(self, _text: str, done: Callable[[bytes | Status], None]) -> None:
-        done(OWN)
+        done(INTERNAL_USER)
 
 
 class Scope:

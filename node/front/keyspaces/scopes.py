@@ -14,7 +14,7 @@ from kvorum.node.front.dispatch.calls import Send
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.keyspaces.scope import Scope, Shared
 from kvorum.node.front.watch.deliveries import MAX_OWED_BYTES
-from kvorum.node.links.frames import SECTION, Kind, Process, sections
+from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, REJECTIONS, Op
 from kvorum.timers import CallLater, CallSoon
 
@@ -133,7 +133,7 @@ class Scopes:
 
     def on_deliveries(self, data: bytes, *, is_alone: bool) -> None:
         """Takes a KEYSPACE_DELIVERIES frame."""
-        parts = list(sections(data))
+        parts = list(iter_sections(data))
         for number, payload in parts:
             if (scope := self.by_number.get(number)) is not None:
                 scope.deliveries.on_deliveries(payload, is_alone=is_alone and len(parts) == 1, at=0)

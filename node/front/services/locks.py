@@ -19,7 +19,7 @@ from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import AnyHead, Caller, GuardedHandler, Handler, Member, admitted, guarded, identify
 from kvorum.node.front.services import kv, lease
 from kvorum.node.front.watch.service import WatchService, WatchStream
-from kvorum.node.links.requests import OWN
+from kvorum.node.links.requests import INTERNAL_USER
 from kvorum.pb.election_pb2 import CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
@@ -162,7 +162,7 @@ class RecipeRun:
             caller = self._caller
             if is_cleanup and self._locks.member.calls.with_users:
                 # The caller's token or permission may be what failed, and a key left behind would hold the lock.
-                caller = caller._replace(user=OWN)
+                caller = caller._replace(user=INTERNAL_USER)
             self._locks.handlers[path](self, 0, caller, want.SerializeToString())
         elif self._given_up:
             self._next(None, ApiError(errors.CANCELED))

@@ -20,7 +20,7 @@ from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.frames import Process
-from kvorum.node.links.requests import LINEARIZABLE, OWN, Op
+from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.node.links.state import StateQueries, States, storage_errors
 from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
@@ -72,7 +72,7 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
             sink.fail(token, *errors.NOT_IN_KEYSPACE)
         elif in_keyspace and request.action == AlarmRequest.DEACTIVATE:
             done = partial(disarm_below_quota, sink, token, caller, message)
-            describe = partial(calls.read, CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, OWN)
+            describe = partial(calls.read, CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
             if_allowed(member, caller, Op.IS_ROOT, sink, token, describe)
         else:
             calls.propose(sink, token, Op.ALARM, message, caller.user)
@@ -100,11 +100,18 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
                 return
             response = status_response(answers[Process.RAFT], answers[Process.APPLY])
             if in_keyspace:
-                calls.read(CallbackSink(partial(_keyspace_status, sink, token, response)), 0, Op.DESCRIBE, b"", 0, OWN)
+                calls.read(
+                    CallbackSink(partial(_keyspace_status, sink, token, response)),
+                    0,
+                    Op.DESCRIBE,
+                    b"",
+                    0,
+                    INTERNAL_USER,
+                )
             else:
                 sink.reply(token, response)
 
-        ask = partial(states.ask, {Process.RAFT, Process.APPLY}, done)
+        ask = partial(states.query, {Process.RAFT, Process.APPLY}, done)
         if_allowed(member, caller, Op.IS_USER, sink, token, ask)
 
     def move_leader(sink: Sink, token: int, caller: Caller, message: bytes) -> None:

@@ -18,8 +18,8 @@ from kvorum import API_VERSION, errors
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.backup.checksum import CHECKSUM_BYTES
 from kvorum.node.front.member import AnyHead, Caller, Member, admit, identified, identify, permit
-from kvorum.node.links.frames import BACKUP, BACKUP_ASK
-from kvorum.node.links.requests import OWN, Op
+from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
+from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from kvorum.runtime.side_thread import RunInThread
 
@@ -79,7 +79,7 @@ class Snapshots:
         self.in_flight += 1
         self._asked += 1
         self._waiting[self._asked] = call
-        self._ask(BACKUP_ASK.pack(self._asked, call.keyspace_id))
+        self._ask(BACKUP_REQUEST.pack(self._asked, call.keyspace_id))
 
     def on_answer(self, data: bytes, at: int) -> None:
         """The payload of a BACKUP frame begins at `data[at]`."""
@@ -120,7 +120,7 @@ class SnapshotCall:
         identify(self._member, self._caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
-        permit(self._member, user, Op.IS_ROOT, b"", lambda: self._ask(is_operator=user == OWN), self._end)
+        permit(self._member, user, Op.IS_ROOT, b"", lambda: self._ask(is_operator=user == INTERNAL_USER), self._end)
 
     def _ask(self, *, is_operator: bool) -> None:
         if self._ended:

@@ -9,7 +9,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum import methods
 from kvorum.node.check import is_read_only
-from kvorum.node.links.request_text import KEY_BYTES
+from kvorum.node.links.request_text import MAX_KEY_BYTES
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -41,7 +41,7 @@ class Detail(NamedTuple):
 
 
 def _key(key: bytes) -> str:
-    return key[:KEY_BYTES].decode("utf-8", "replace")
+    return key[:MAX_KEY_BYTES].decode("utf-8", "replace")
 
 
 def _range(request: RangeRequest) -> Attributes:

@@ -95,7 +95,7 @@ class V2Calls:
         """The credentials after their password has matched this hash."""
         if len(self._verified) >= MAX_VERIFIED:
             del self._verified[next(iter(self._verified))]
-        proof = self._verified[credentials.key] = v2.proof(password_hash)
+        proof = self._verified[credentials.key] = v2.password_proof(password_hash)
         return credentials._replace(caller=v2.PASSWORD + proof + credentials.caller[1 + len(proof) :])
 
 

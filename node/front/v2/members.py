@@ -15,7 +15,7 @@ from kvorum.node.front.member import GuardedHandler, Member
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
-from kvorum.node.links.requests import OWN, Op
+from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.node.links.v2 import HttpError
 from kvorum.pb import rpc_pb2 as pb
 from kvorum.urls import parse_url
@@ -82,7 +82,7 @@ class MemberRoutes:
 
     def _list(self, http: Request, then: Callable[[Sequence[pb.Member]], None]) -> None:
         sink = _Sink(lambda reply: then(pb.MemberListResponse.FromString(reply).members), partial(self._fail, http, 0))
-        self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=OWN)
+        self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
     def _all(self, http: Request, members: Sequence[pb.Member]) -> None:
         self._responder.json(http, 200, v2.json_line({"members": [_shown(one) for one in members]}))

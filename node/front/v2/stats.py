@@ -53,7 +53,7 @@ class StatsRoutes:
             else:
                 self._responder.error(http, HttpError(500, "Internal Server Error: a member process does not respond"))
 
-        self._states.ask(processes, done)
+        self._states.query(processes, done)
 
     def _self(self, http: Request, states: States) -> None:
         leader, report = states[Process.RAFT]["leader"], states[Process.RAFT]["v2"]
@@ -63,11 +63,11 @@ class StatsRoutes:
             "name": self._name,
             "id": f"{self._id:x}",
             "state": "StateLeader" if leader == self._id else "StateFollower",
-            "startTime": v2.timestamp(report["started_ns"]),
+            "startTime": v2.format_timestamp(report["started_ns"]),
             "leaderInfo": {
                 "leader": f"{leader:x}" if leader else "",
                 "uptime": uptime,
-                "startTime": v2.timestamp(since_ns),
+                "startTime": v2.format_timestamp(since_ns),
             },
         }
         _respond(http, page | report["appends"])

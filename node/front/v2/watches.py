@@ -84,7 +84,7 @@ class Watches:
                 watched.exists = above != path or not flags & REMOVAL
                 if above == path:
                     reached += watched.watches
-                elif v2.reaches(above, path, recursive=True):
+                elif v2.watch_matches(above, path, recursive=True):
                     reached += [watch for watch in watched.watches if watch.recursive]
             if not above:
                 break

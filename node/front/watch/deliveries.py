@@ -13,10 +13,10 @@ from kvorum.node.front.member import Member
 from kvorum.node.front.watch.groups import Registration, SharedWatch
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process
 from kvorum.node.links.watches import (
-    ASK,
     FRAGMENT,
     ITEM,
     ITEM_BYTES,
+    MARKER_REQUEST,
     PAIR,
     Create,
     WatchDelivery,
@@ -112,7 +112,7 @@ class Deliveries:
     def ask(self, answered: Answered, subject: object) -> None:
         """Calls `answered(subject, revision)` in request order, with a store revision read after this call."""
         self._asked.append((answered, subject))
-        self._push(ASK)
+        self._push(MARKER_REQUEST)
 
     def register(self, registration: Registration, answered: Answered, subject: object) -> None:
         """Registers under a new handle from `registration.next` (0: from now). Completes like `ask`."""
@@ -187,7 +187,7 @@ class Deliveries:
             end = at + size
             if item == _EVENTS:
                 self._on_events(data, at, end, count, events, revision, size == lone_bytes)
-            elif item == WatchDelivery.ANSWERED:
+            elif item == WatchDelivery.COMPLETED:
                 self.complete = revision
                 self.with_users = events == 1
                 asked = self._asked
@@ -342,7 +342,7 @@ class Deliveries:
         now_s = self.now()
         while self._ticks and self._ticks[0][0] <= now_s:
             stream = heappop(self._ticks)[2]
-            if stream.ended:
+            if stream.closed:
                 self._ended_ticks -= 1
             else:
                 stream.on_tick()

@@ -6,7 +6,7 @@ from typing import Final
 
 import orjson
 
-from kvorum.node.links.stats import Histogram, MetricValues, add, histogram
+from kvorum.node.links.stats import Histogram, MetricValues, add_metric_values, histogram
 from kvorum.node.snapshot_files import FIGURES, Files
 from kvorum.telemetry.log import Logger
 
@@ -69,7 +69,11 @@ class ReceivedCounts:
             "etcd_snap_db_fsync_duration_seconds": self.fsync_s.snapshot(),
             "etcd_snap_db_save_total_duration_seconds": self.save_s.snapshot(),
         }
-        return {name: add(self._before[name], figure) for name, figure in own.items()} if self._before else own
+        return (
+            {name: add_metric_values(self._before[name], figure) for name, figure in own.items()}
+            if self._before
+            else own
+        )
 
     def give_on(self) -> None:
         """Saves the counters for the next generation."""

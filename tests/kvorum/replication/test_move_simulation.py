@@ -196,7 +196,7 @@ async def shortens_leases(self, attempt, freeze=Keyspace.freeze):
     return final
 
 
-def promotes_without_history(self, body, change=Replica.change):
+def promotes_without_history(self, body, change=Replica.change_entry):
     reply = change(self, body)
     if ChangeRequest.FromString(body).action == ChangeRequest.PROMOTE:
         self._store.compact_to(self._store.revision)
@@ -205,7 +205,7 @@ def promotes_without_history(self, body, change=Replica.change):
 
 def revokes_in_all_keyspaces(self, user, op, body, execute=NamedKeyspaces.execute):
     if op == Op.LEASE_REVOKE:
-        for one in self.serving("neighbour"):
+        for one in self.serving_copies("neighbour"):
             if one.lessor.exists(rpc.LeaseRevokeRequest.FromString(body).ID):
                 execute(self, one.address, op, body)
     return execute(self, user, op, body)

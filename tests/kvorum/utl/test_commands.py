@@ -10,8 +10,8 @@ import pytest
 
 from kvorum.cli.commands import Command, handler, run
 from kvorum.node.apply.mvcc.database import Cursor, Database, Position
-from kvorum.node.apply.mvcc.message import key_value
-from kvorum.node.apply.mvcc.rows import mark
+from kvorum.node.apply.mvcc.message import encode_key_value
+from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.backup.writer import write_database
 from kvorum.node.datadir import lock
 from kvorum.utl.command import ROOT
@@ -98,7 +98,8 @@ def test_a_disk_without_room(tmp_path: Path) -> None:
     """The reason is told in a line, and the disk is as it was."""
     with (tmp_path / "snapshot.db").open("w+b") as file:
         rows = (
-            (mark(number, 0), key_value(b"%d" % number, number, number, 1, bytes(1000), 0)) for number in range(2, 9000)
+            (encode_revision_mark(number, 0), encode_key_value(b"%d" % number, number, number, 1, bytes(1000), 0))
+            for number in range(2, 9000)
         )
         write_database(file, [(b"key", rows), (b"meta", [])])
     disk = SmallDisk(tmp_path / "disk", 80 << 20)

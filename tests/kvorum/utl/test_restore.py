@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import ApiError, Code
-from kvorum.node.apply.mvcc.rows import mark
+from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.backup.reader import BackupDatabase
 from kvorum.node.backup.writer import write_database
 from kvorum.pb.rpc_pb2 import (
@@ -114,7 +114,7 @@ def bumped(file: Path, to: Path) -> Path:
     with file.open("rb") as source, to.open("w+b") as target:
         read = BackupDatabase(source.fileno())
         buckets = {name: dict(read.rows(name)) for name in read.buckets}
-        skipped = mark(int.from_bytes(max(buckets[b"key"])[:8], "big") + 1000, 0)
+        skipped = encode_revision_mark(int.from_bytes(max(buckets[b"key"])[:8], "big") + 1000, 0)
         buckets[b"key"][skipped] = b""
         buckets[b"meta"][b"scheduledCompactRev"] = skipped
         write_database(target, [(name, sorted(rows.items())) for name, rows in sorted(buckets.items())])

@@ -51,7 +51,7 @@ class World:
             self.started.append(client)
             return True
 
-        return self.budget.wait(client, sink or client, start)
+        return self.budget.add_waiter(client, sink or client, start)
 
     def unread(self, tenant: str | None = None) -> ServerPeer:
         peer = unread_reply()
@@ -79,7 +79,7 @@ def test_clients_take_turns(world: World) -> None:
 
 
 def test_a_read_whose_caller_has_gone_takes_no_slot(world: World) -> None:
-    world.budget.wait("a", None, lambda: False)
+    world.budget.add_waiter("a", None, lambda: False)
     assert world.budget.acquire("a", None)
     assert not world.budget.acquire("a", None)
 

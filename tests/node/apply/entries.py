@@ -14,7 +14,7 @@ from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.mvcc.store import Store
-from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack
+from kvorum.node.links.frames import ENTRY_HEADER, Kind, Process, pack_frame
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, encode_change
@@ -103,7 +103,7 @@ def frame(first_index: int, *entries: Entry) -> bytes:
     parts = []
     for index, (term, type_, data) in enumerate(entries, first_index):
         parts += [ENTRY_HEADER.pack(index, term, type_, len(data)), data]
-    return pack(Process.RAFT, Kind.ENTRIES, 0, b"".join(parts))
+    return pack_frame(Process.RAFT, Kind.ENTRIES, 0, b"".join(parts))
 
 
 def replies(packed: list[bytes]) -> Iterator[tuple[int, int, bytes]]:
@@ -120,7 +120,7 @@ class PhysicalReplies:
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int]] = []
 
-    def wait(self, origin: int, sequence: int, reply: bytes) -> None:
+    def add_waiter(self, origin: int, sequence: int, reply: bytes) -> None:
         assert reply
         self.waiting.append((origin, sequence))
 
@@ -154,8 +154,8 @@ class MachineUnderTest:
             membership=self.membership,
             alarms=self.alarms,
             users=self.users,
-            physical=self.physical,
-            logged_in=lambda token, user: self.logins.append((token, user)),
+            compaction_waiters=self.physical,
+            on_login=lambda token, user: self.logins.append((token, user)),
             fronts=(FRONT, FRONT + 1),
         )
 
@@ -169,7 +169,7 @@ class MachineUnderTest:
 
     def execute(self, *entries: Entry) -> list[tuple[int, int, bytes]]:
         """Execute and commit the next entries; the replies to the first front."""
-        self.machine.load(frame(self.machine.applied_index + 1, *entries))
+        self.machine.load_frame(frame(self.machine.applied_index + 1, *entries))
         while not self.machine.step():
             pass
         self.commit()
@@ -191,4 +191,4 @@ class MachineUnderTest:
 
     def rows(self) -> dict[bytes, bytes]:
         """Everything in the database but the cursor."""
-        return {row: value for row, value in self.database.committed(b"", b"\xff" * 9) if row != b"mcursor"}
+        return {row: value for row, value in self.database.scan_committed(b"", b"\xff" * 9) if row != b"mcursor"}

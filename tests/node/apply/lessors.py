@@ -12,7 +12,7 @@ def leader(*leases: tuple[int, int], now: float = 100.0) -> Lessor:
     lessor.promote(now - 0.5, ELECTION_S)
     for lease_id, ttl_s in leases:
         lessor.grant(lease_id, ttl_s)
-    lessor.turn(now)
+    lessor.advance_clock(now)
     return lessor
 
 
@@ -22,5 +22,5 @@ def run(lessor: Lessor, begin: float, end: float, step_s: float = 0.125) -> list
     return [
         (now, lease_id)
         for now in (begin + step_s * step for step in range(1, count + 1))
-        for lease_id in lessor.expired(now)
+        for lease_id in lessor.take_expired(now)
     ]

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from kvorum.node.flags import Start, parse
-from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, Frame, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import UNBOUNDED, Outlet
-from kvorum.node.links.link_zmq import CREDITED
+from kvorum.node.links.link_zmq import FLOW_CONTROLLED
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, REPLY, Op, pack_read
 from kvorum.node.processes.child import ChildContext, HeldFile, Role
 from kvorum.pb.rpc_pb2 import RangeRequest
@@ -39,7 +39,7 @@ class FakeLinks:
     def __init__(self, process: int, credit_bytes: int = WINDOW_BYTES) -> None:
         self.process = process
         self.credit_bytes = credit_bytes
-        self.data_left = False
+        self.has_more_data = False
         self.sent: dict[tuple[int, int], list[bytes]] = {}
         self.data: deque[Frame] = deque()
         self.control: deque[Frame] = deque()
@@ -50,7 +50,7 @@ class FakeLinks:
     def outlet(self, to: int, kind: int) -> Outlet:
         outlet = self._outlets.get((to, kind))
         if outlet is None:
-            outlet = self._outlets[to, kind] = Outlet(self.credit_bytes if kind in CREDITED else UNBOUNDED)
+            outlet = self._outlets[to, kind] = Outlet(self.credit_bytes if kind in FLOW_CONTROLLED else UNBOUNDED)
         return outlet
 
     def grant(self, to: int, kind: int, size_bytes: int) -> None:
@@ -59,12 +59,12 @@ class FakeLinks:
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
         start = self.outlet(to, kind).advance(len(payload))
-        self.sent.setdefault((to, kind), []).append(pack(self.process, kind, start, payload))
+        self.sent.setdefault((to, kind), []).append(pack_frame(self.process, kind, start, payload))
 
     def send_control(self, to: int, kind: int, payload: bytes) -> None:
-        self.sent.setdefault((to, kind), []).append(pack(self.process, kind, 0, payload))
+        self.sent.setdefault((to, kind), []).append(pack_frame(self.process, kind, 0, payload))
 
-    def open(self, sender: int, kind: int) -> None:
+    def open_inlet(self, sender: int, kind: int) -> None:
         self.opened.add((sender, kind))
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:
@@ -121,7 +121,7 @@ class Lines:
 def reads(*requests: tuple[int, bytes], first: int = 0, front: int = FRONT, user: bytes = b"") -> Frame:
     """A READS frame of (op, body)."""
     parts = [pack_read(op, FIRST_READ_SEQUENCE + first + i, body, 0, user) for i, (op, body) in enumerate(requests)]
-    return unpack(pack(front, Kind.READS, 0, b"".join(parts)))
+    return unpack_frame(pack_frame(front, Kind.READS, 0, b"".join(parts)))
 
 
 def get(key: bytes, range_end: bytes = b"", **options: Any) -> tuple[int, bytes]:

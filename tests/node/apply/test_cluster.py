@@ -7,8 +7,8 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
+from kvorum.node.apply.loop import PROGRESS_INTERVAL_S, TICK_S
 from kvorum.node.apply.maintenance.auto_compaction import REVISION_INTERVAL_S
-from kvorum.node.apply.process import PROGRESS_S, TICK_S
 from kvorum.node.apply.read_index import RETRY_S
 from kvorum.node.apply.reads import dispatch as reads_module
 from kvorum.node.apply.writes.pipeline import DEFER_S
@@ -17,27 +17,27 @@ from kvorum.node.links.frames import (
     FORWARD,
     GRANT_RETURNED,
     HEADER_BYTES,
+    LEADER_CONFIRMED,
     LEADERSHIP,
-    LEADING,
     PROGRESS,
-    READ_ASK,
     READ_INDEX,
+    READ_INDEX_REQUEST,
     Frame,
     Kind,
     Process,
-    pack,
-    unpack,
+    pack_frame,
+    unpack_frame,
 )
 from kvorum.node.links.requests import (
-    ELSEWHERE,
     FIRST_READ_SEQUENCE,
     LINEARIZABLE,
+    NOT_LEADER,
     READ,
     REPLY,
     AuthMethod,
     Op,
     pack_read,
-    pack_refused,
+    pack_rejected_user,
     pack_user,
 )
 from kvorum.node.raft.core.messages import EntryType
@@ -79,15 +79,15 @@ class MemberUnderTest(ApplyUnderTest):
         self.tell(Kind.LEADERSHIP, LEADERSHIP.pack(term, leader, 0, solo), *data)
 
     def confirm(self, for_s: float = 1.0, term: int = 2) -> None:
-        self.tell(Kind.LEADING, LEADING.pack(term, self.clock.now_s + for_s))
+        self.tell(Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(term, self.clock.now_s + for_s))
 
     def forget(self) -> None:
         self.links.sent.clear()
 
     def asks(self) -> list[int]:
         """The numbers of the read-index asks since the last call."""
-        frames = self.links.take(Process.RAFT, Kind.READ_ASK)
-        return [READ_ASK.unpack_from(frame, HEADER_BYTES)[0] for frame in frames]
+        frames = self.links.take(Process.RAFT, Kind.READ_INDEX_REQUEST)
+        return [READ_INDEX_REQUEST.unpack_from(frame, HEADER_BYTES)[0] for frame in frames]
 
     def answer_ask(self, number: int, index: int) -> None:
         self.tell(Kind.READ_INDEX, READ_INDEX.pack(number, index))
@@ -118,7 +118,7 @@ def member(tmp_path: Path) -> Iterator[MemberUnderTest]:
 
 
 def forwards(*records: bytes, header: bytes = READER) -> Frame:
-    return unpack(pack(Process.RAFT, Kind.FORWARDS, 0, header + b"".join(records)))
+    return unpack_frame(pack_frame(Process.RAFT, Kind.FORWARDS, 0, header + b"".join(records)))
 
 
 def keep_alive(number: int, lease_id: int, user: bytes = b"") -> bytes:
@@ -133,7 +133,7 @@ def time_to_live(number: int, lease_id: int) -> bytes:
 
 def own(*records: bytes) -> Frame:
     """A READS frame of a front of this member."""
-    return unpack(pack(FRONT, Kind.READS, 0, b"".join(records)))
+    return unpack_frame(pack_frame(FRONT, Kind.READS, 0, b"".join(records)))
 
 
 def failed(number: int, status: Status) -> tuple[int, int, bytes]:
@@ -184,11 +184,11 @@ def test_progress_is_told_when_there_is_some_and_not_too_often(member: MemberUnd
     member.clock.now_s += DEFER_S
     member.turn()
     assert told() == []
-    assert member.apply.patience_s() == pytest.approx(PROGRESS_S - DEFER_S)
-    member.clock.now_s += PROGRESS_S
+    assert member.apply.poll_timeout_s() == pytest.approx(PROGRESS_INTERVAL_S - DEFER_S)
+    member.clock.now_s += PROGRESS_INTERVAL_S
     member.turn()
     assert told() == [3]
-    member.clock.now_s += PROGRESS_S
+    member.clock.now_s += PROGRESS_INTERVAL_S
     member.turn()
     assert told() == []
 
@@ -226,7 +226,7 @@ def test_P13_without_an_answer_it_asks_again_and_gives_up_in_the_end(member: Mem
     member.turn(reads(get(b"a"), get(b"", limit=1)))
     asked = member.asks()
     while not (found := member.answered()):
-        assert 0 < member.apply.patience_s() <= RETRY_S
+        assert 0 < member.apply.poll_timeout_s() <= RETRY_S
         member.clock.now_s += RETRY_S
         member.turn()
         asked += member.asks()
@@ -291,8 +291,8 @@ def test_L12_a_follower_sends_questions_about_leases_elsewhere(member: MemberUnd
     member.lead_by(OTHER)
     grant(member, 5)
     member.turn(own(keep_alive(0, 5)), forwards(keep_alive(1, 5)))
-    assert member.answered() == [(0, ELSEWHERE, b"")]
-    assert member.forwarded() == [(1, ELSEWHERE, b"")]
+    assert member.answered() == [(0, NOT_LEADER, b"")]
+    assert member.forwarded() == [(1, NOT_LEADER, b"")]
 
 
 def test_L12_the_leader_answers_for_all(member: MemberUnderTest) -> None:
@@ -347,7 +347,7 @@ def test_L33_a_leader_that_is_not_confirmed_renews_nothing(member: MemberUnderTe
         member.turn()
         found += member.answered()
     assert found == [(1, Code.UNKNOWN, b"not a primary lessor")]
-    assert member.forwarded() == [(2, ELSEWHERE, b"")], "the front that asks may find another leader"
+    assert member.forwarded() == [(2, NOT_LEADER, b"")], "the front that asks may find another leader"
 
 
 def test_a_question_waits_for_the_first_entry_of_the_term_and_goes_elsewhere_with_the_leader(
@@ -366,7 +366,7 @@ def test_a_question_waits_for_the_first_entry_of_the_term_and_goes_elsewhere_wit
     member.turn(own(keep_alive(1, 5)))
     assert member.answered() == []
     member.leadership(OTHER, 6)
-    assert member.answered() == [(1, ELSEWHERE, b"")]
+    assert member.answered() == [(1, NOT_LEADER, b"")]
 
 
 def test_L22_L23_only_a_confirmed_leader_revokes(member: MemberUnderTest) -> None:
@@ -403,7 +403,7 @@ def test_L22_L23_only_a_confirmed_leader_revokes(member: MemberUnderTest) -> Non
         forwards(b"", header=READER[:-1]),
         forwards(keep_alive(0, 5, b"\1")),
         forwards(keep_alive(0, 5, pack_user("", 3, AuthMethod.LOGIN) + b"\xff")),
-        forwards(keep_alive(0, 5, pack_refused(300, "no code of gRPC"))),
+        forwards(keep_alive(0, 5, pack_rejected_user(300, "no code of gRPC"))),
         forwards(READ.pack(2, Op.LEASE_KEEP_ALIVE, 0, 11, FIRST_READ_SEQUENCE) + b"\x08\5"),
     ],
 )
@@ -414,7 +414,9 @@ def test_what_a_member_forwards_is_looked_at_first(member: MemberUnderTest, fram
     assert member.log.has("dropped an invalid message forwarded by a peer")
 
 
-@pytest.mark.parametrize("user", [pack_user("änn", 3, AuthMethod.LOGIN), pack_refused(*errors.INVALID_AUTH_TOKEN)])
+@pytest.mark.parametrize(
+    "user", [pack_user("änn", 3, AuthMethod.LOGIN), pack_rejected_user(*errors.INVALID_AUTH_TOKEN)]
+)
 def test_what_a_member_forwards_may_name_its_user(member: MemberUnderTest, user: bytes) -> None:
     member.lead_by(MEMBER, solo=True)
     member.turn(forwards(keep_alive(0, 5, user)))

@@ -26,7 +26,7 @@ def test_it_is_answered_first_and_stored_with_what_comes_meanwhile(
         put(apply, number)
         assert [sequence for sequence, _, _ in apply.answered()] == [number]
         assert lacks(apply) == number
-    clock.now_s += apply.apply.patience_s()
+    clock.now_s += apply.apply.poll_timeout_s()
     apply.turn()
     assert lacks(apply) == 0
 

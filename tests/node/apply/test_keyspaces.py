@@ -14,11 +14,11 @@ from kvorum.node.apply.machine import named
 from kvorum.node.apply.machine.state_machine import BrokenInvariant
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.etcd_export import buckets, write_store
+from kvorum.node.apply.snapshots.etcd_export import cluster_buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind, Process, pack, unpack
-from kvorum.node.links.requests import ADDRESS, MORE, OWN, Op, pack_batch, pack_read, pack_record
+from kvorum.node.links.frames import HEADER_BYTES, LEADERSHIP, Kind, Process, pack_frame, unpack_frame
+from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, MORE, Op, pack_batch, pack_read, pack_record
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.operator_pb2 import (
@@ -82,7 +82,7 @@ class Member:
             self.wait(0.05)
         raise AssertionError("no response")
 
-    def outcome(self, address, request, user=OWN):
+    def outcome(self, address, request, user=INTERNAL_USER):
         record = pack_record(OPS[type(request)], request.SerializeToString(), user, address)
         return self._response(
             self.shell.entries(normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, [record]), term=self.term))
@@ -93,9 +93,9 @@ class Member:
             raise ApiError(outcome)
         return outcome
 
-    def read(self, address, op, request=b"", user=OWN):
+    def read(self, address, op, request=b"", user=INTERNAL_USER):
         body = request if isinstance(request, bytes) else request.SerializeToString()
-        return self._response(unpack(pack(FRONT, Kind.READS, 0, pack_read(op, 1, body, 0, user, address))))
+        return self._response(unpack_frame(pack_frame(FRONT, Kind.READS, 0, pack_read(op, 1, body, 0, user, address))))
 
     def create(self, name, **fields):
         self.nonce += 1
@@ -268,7 +268,7 @@ def test_deletion_frees_rows_and_memory_and_the_name(member):
 def test_an_import_gives_the_same_hash(member):
     member.fill(b"")
     expected = member.contents(b"")
-    rows = [Row(key=key, value=value) for key, value in dict(buckets(member.machine.store.database))[b"key"]]
+    rows = [Row(key=key, value=value) for key, value in dict(cluster_buckets(member.machine.store.database))[b"key"]]
     ours = member.create("a", importing=True)
     member.send(ours, rows=rows[:30])
     leases = [rpc.LeaseGrantRequest(ID=lease, TTL=ttl) for lease, ttl in member.machine.lessor.ttls().items()]
@@ -294,7 +294,7 @@ def test_a_cluster_s_snapshot_restores_every_keyspace_as_retired(member, tmp_pat
     original = member.machine.named.find(ours, 0)
 
     def data(database):
-        return [row for table in b"kcvla" for row in database.table(bytes((table,)))]
+        return [row for table in b"kcvla" for row in database.scan_table(bytes((table,)))]
 
     for keyspace_id in (0, original.id):
         path = tmp_path / str(keyspace_id)
@@ -325,7 +325,7 @@ def test_the_catalog_is_listed_in_pages_until_it_changes(member, monkeypatch):
 
 
 def test_metrics_show_only_the_fullest_and_the_busiest(member, monkeypatch):
-    monkeypatch.setattr(metrics, "SELECTED", 1)
+    monkeypatch.setattr(metrics, "MAX_SELECTED", 1)
     _, full, busy = (member.create(name) for name in ("idle", "full", "busy"))
     member.write(full, rpc.PutRequest(key=b"k"))
     member.contents(busy)
@@ -343,13 +343,15 @@ def test_empty_keyspace_uses_none_of_its_quota(member):
 
 def logged(member, op, address, request):
     """The address is part of the body."""
-    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(op, address + request.SerializeToString(), OWN)])
+    batch = pack_batch(
+        FRONT, MEMBER, INCARNATION, 1, [pack_record(op, address + request.SerializeToString(), INTERNAL_USER)]
+    )
     return member._response(member.shell.entries(normal(batch, term=member.term)))
 
 
 def test_unknown_operation_in_a_keyspace_stops_the_member(member):
-    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(63, b"", OWN, member.create("a"))])
-    member.machine.load(member.shell.entries(normal(batch, term=member.term)).data)
+    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(63, b"", INTERNAL_USER, member.create("a"))])
+    member.machine.load_frame(member.shell.entries(normal(batch, term=member.term)).data)
     with pytest.raises(BrokenInvariant, match="does not know the operation"):
         member.machine.step()
 

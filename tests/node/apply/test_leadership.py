@@ -26,7 +26,7 @@ class Under:
         self.leadership.on_applied(index, term, self.now)
 
     def confirmed(self, term: int, for_s: float) -> None:
-        self.leadership.on_confirmed(term, self.now + for_s, self.now)
+        self.leadership.on_quorum_confirmed(term, self.now + for_s, self.now)
 
     def renews(self) -> bool:
         """Whether a keep-alive is answered now."""
@@ -44,19 +44,19 @@ def under() -> Under:
 
 def test_a_follower_serves_once_it_has_applied_of_this_term_and_what_was_committed_at_start(under: Under) -> None:
     leadership = under.leadership
-    assert leadership.settled
+    assert leadership.is_caught_up
     under.tell(3, OTHER, 20)
     for index, term, serves in ((19, 2, False), (19, 3, False), (20, 3, True)):
         under.applied(index, term)
-        assert (leadership.serving, leadership.settled) == (serves, serves)
-    assert not leadership.is_primary and not leadership.granted
+        assert (leadership.is_serving, leadership.is_caught_up) == (serves, serves)
+    assert not leadership.is_primary and not leadership.has_read_grant
     under.tell(4, 0, 20)
-    assert leadership.serving, "once and for all"
+    assert leadership.is_serving, "once and for all"
 
 
 def test_nothing_is_served_before_anybody_led(under: Under) -> None:
     under.applied(5, 0)
-    assert not under.leadership.serving
+    assert not under.leadership.is_serving
 
 
 def test_a_leader_keeps_the_time_from_its_term_s_first_entry_on(under: Under) -> None:
@@ -88,7 +88,7 @@ def test_L25_whatever_ends_the_reign_ends_the_time(under: Under, term: int, lead
     under.applied(11, 3)
     under.tell(term, leader)
     assert not under.leadership.is_primary and not under.renews()
-    assert under.leadership.leads == (leader == ME)
+    assert under.leadership.is_leader == (leader == ME)
     under.applied(12, 4)
     assert under.leadership.is_primary == (leader == ME)
     assert not under.renews(), "its own confirmation is needed"
@@ -99,7 +99,7 @@ def test_L23_a_new_reign_gives_every_lease_its_time_anew(under: Under) -> None:
     under.confirmed(3, inf)
     under.applied(11, 3)
     under.now += 0.9
-    under.lessor.turn(under.now)
+    under.lessor.advance_clock(under.now)
     under.tell(4, ME)
     under.confirmed(4, inf)
     under.applied(12, 4)
@@ -111,9 +111,9 @@ def test_L23_a_new_reign_gives_every_lease_its_time_anew(under: Under) -> None:
 
 def test_a_sole_voter_is_confirmed_for_good_and_reads_by_itself(under: Under) -> None:
     under.tell(3, ME, 10, solo=True)
-    assert not under.leadership.granted
+    assert not under.leadership.has_read_grant
     under.applied(11, 3)
-    assert under.leadership.granted and under.leadership.serving
+    assert under.leadership.has_read_grant and under.leadership.is_serving
     under.now += 0.9
     assert under.renews()
 
@@ -123,11 +123,11 @@ def test_a_grant_counts_from_when_all_that_others_acknowledged_is_applied(under:
     under.tell(3, ME)
     under.applied(11, 3)
     under.tell(3, ME, 15, solo=True)
-    assert not under.leadership.granted
+    assert not under.leadership.has_read_grant
     under.applied(14, 3)
-    assert not under.leadership.granted
+    assert not under.leadership.has_read_grant
     under.applied(15, 3)
-    assert under.leadership.granted
+    assert under.leadership.has_read_grant
 
 
 def test_a_grant_taken_back_is_gone_at_once_and_returned(under: Under) -> None:
@@ -135,7 +135,7 @@ def test_a_grant_taken_back_is_gone_at_once_and_returned(under: Under) -> None:
     under.applied(11, 3)
     assert not under.tell(3, ME, solo=True)
     assert under.tell(3, ME)
-    assert not under.leadership.granted
+    assert not under.leadership.has_read_grant
     assert not under.tell(3, ME), "once"
     assert under.leadership.is_primary and under.renews(), "the others need an election timeout"
     under.now += ELECTION_S

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.apply.machine.lessor import (
-    CHECKPOINT_S,
+    CHECKPOINT_INTERVAL_S,
     CHECKPOINT_TABLE,
-    CHECKPOINTS,
     LEASE_TABLE,
+    MAX_CHECKPOINTS,
     RETRY_S,
     WAIT,
     Lessor,
@@ -34,7 +34,7 @@ def leader(*leases: tuple[int, int], now: float = 0.0) -> Lessor:
     lessor.promote(now - 0.5, ELECTION_S)
     for lease_id, ttl_s in leases:
         lessor.grant(lease_id, ttl_s)
-    lessor.turn(now)
+    lessor.advance_clock(now)
     return lessor
 
 
@@ -43,7 +43,7 @@ def pass_time(lessor: Lessor, begin: float, end: float, *, logged: bool = True) 
     found = []
     for half in range(round(2 * begin) + 1, round(2 * end) + 1):
         now = half / 2
-        lessor.turn(now)
+        lessor.advance_clock(now)
         for lease_id, left_s in lessor.checkpoints(now):
             found.append((now, lease_id, left_s))
             if logged:
@@ -105,10 +105,10 @@ def test_a_lease_that_is_renewed_all_the_time_needs_no_checkpoint() -> None:
 
 
 def test_one_request_has_a_thousand_at_most() -> None:
-    lessor = leader(*((number, 1000) for number in range(1, CHECKPOINTS + 11)))
+    lessor = leader(*((number, 1000) for number in range(1, MAX_CHECKPOINTS + 11)))
     for half in range(600):
-        lessor.turn(half / 2)
-    assert [len(lessor.checkpoints(300.0)) for _ in range(3)] == [CHECKPOINTS, 10, 0]
+        lessor.advance_clock(half / 2)
+    assert [len(lessor.checkpoints(300.0)) for _ in range(3)] == [MAX_CHECKPOINTS, 10, 0]
 
 
 def test_the_rows_say_it_too_and_go_with_the_lease() -> None:
@@ -149,7 +149,7 @@ def ttl(member: MemberUnderTest) -> int:
 def test_a_leader_logs_it_and_answers_a_renewal_after_that(member: MemberUnderTest) -> None:
     member.lead_by(MEMBER, solo=True)
     grant(member, 5, ttl_s=1000)
-    for _ in range(int(CHECKPOINT_S * 2) + 2):
+    for _ in range(int(CHECKPOINT_INTERVAL_S * 2) + 2):
         member.clock.now_s += 0.5
         member.turn()
     ((op, body),) = member.proposals()

@@ -5,9 +5,9 @@ import math
 import pytest
 
 from kvorum.node.apply.machine.lessor import (
-    IN_FLIGHT,
-    IN_FLIGHT_KEYS,
-    TOGETHER,
+    MAX_EXPIRIES_PER_S,
+    MAX_IN_FLIGHT,
+    MAX_IN_FLIGHT_KEYS,
     WAIT,
     Lessor,
 )
@@ -16,7 +16,7 @@ from tests.node.apply.lessors import ELECTION_S, LATEST_S, leader, run
 
 @pytest.fixture
 def window_of_16(monkeypatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.machine.lessor.IN_FLIGHT", 16)
+    monkeypatch.setattr("kvorum.node.apply.machine.lessor.MAX_IN_FLIGHT", 16)
 
 
 class TestExpiry:
@@ -34,10 +34,10 @@ class TestExpiry:
         assert asked == list(range(1, 17))
         lessor.revoke(5)
         lessor.revoke(40)
-        assert lessor.expired(103.1) == [17]
+        assert lessor.take_expired(103.1) == [17]
         for lease_id in (1, 2, 3):
             lessor.revoke(lease_id)
-        assert lessor.expired(103.2) == [18, 19, 20]
+        assert lessor.take_expired(103.2) == [18, 19, 20]
 
     def test_one_revoked_while_in_line_is_passed_over(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 20)))
@@ -47,7 +47,7 @@ class TestExpiry:
         lessor.grant(18, 2)
         for lease_id in asked:
             lessor.revoke(lease_id)
-        assert lessor.expired(103.1) == [19]
+        assert lessor.take_expired(103.1) == [19]
         assert lessor.leases() == [19, 18]
 
     def test_one_in_line_twice_is_asked_for_once(self, window_of_16) -> None:
@@ -62,26 +62,26 @@ class TestExpiry:
     def test_l22_no_timer_limits_the_rate(self) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 10_001)))
         run(lessor, 100.0, 102.0)
-        while asked := lessor.expired(102.5):
-            assert len(asked) <= IN_FLIGHT
+        while asked := lessor.take_expired(102.5):
+            assert len(asked) <= MAX_IN_FLIGHT
             for lease_id in asked:
                 lessor.revoke(lease_id)
         assert len(lessor) == 0
 
     def test_l22_the_keys_in_flight_are_bounded_too(self) -> None:
         lessor = leader((1, 2), (2, 2))
-        for number in range(2 * IN_FLIGHT_KEYS):
+        for number in range(2 * MAX_IN_FLIGHT_KEYS):
             lessor.attach(b"%d" % number, 1)
         assert [lease_id for _, lease_id in run(lessor, 100.0, 103.0)] == [1]
         lessor.revoke(1)
-        assert lessor.expired(103.0) == [2]
+        assert lessor.take_expired(103.0) == [2]
 
     def test_the_limit_holds_for_repeated_ones_too(self, window_of_16) -> None:
         lessor = leader(*((lease_id, 2) for lease_id in range(1, 21)))
         assert [lease_id for _, lease_id in run(lessor, 100.0, 102.5)] == list(range(1, 17))
         run(lessor, 102.5, 105.0)
-        assert lessor.expired(105.6) == list(range(1, 17))
-        assert lessor.expired(105.7) == []
+        assert lessor.take_expired(105.6) == list(range(1, 17))
+        assert lessor.take_expired(105.7) == []
 
     def test_l31_again_after_three_seconds(self) -> None:
         lessor = leader((1, 2))
@@ -94,10 +94,10 @@ class TestExpiry:
         """An entry of the log brings no time with it, so nothing earlier can be known."""
         lessor = leader()
         lessor.grant(1, 2)
-        lessor.turn(100.0)  # told before
+        lessor.advance_clock(100.0)  # told before
         assert lessor.leases() == [1]
         assert lessor.time_to_live(1, 100.0).ttl_s == 1
-        lessor.turn(100.75)
+        lessor.advance_clock(100.75)
         assert [now for now, _ in run(lessor, 100.75, 103.25)] == [103.0]
 
     def test_ids_that_come_back_are_new_leases(self) -> None:
@@ -147,25 +147,25 @@ class TestLeadership:
         due: list[float] = []
         for step in range(1, 20 * 64):
             now = 100.0 + step / 64
-            for lease_id in lessor.expired(now):
+            for lease_id in lessor.take_expired(now):
                 lessor.revoke(lease_id)
                 due.append(now)
-            while asked := lessor.expired(now):
+            while asked := lessor.take_expired(now):
                 for lease_id in asked:
                     lessor.revoke(lease_id)
                     due.append(now)
         assert len(due) == 3500
         assert min(due) >= 111.0
         for second in range(111, 116):
-            assert sum(second <= now < second + 1 for now in due) <= TOGETHER + TOGETHER * LATEST_S
+            assert sum(second <= now < second + 1 for now in due) <= MAX_EXPIRIES_PER_S + MAX_EXPIRIES_PER_S * LATEST_S
         assert max(due) <= 114.0 + LATEST_S + 1 / 64
 
     def test_l24_a_thousand_are_not(self) -> None:
         lessor = Lessor()
-        for lease_id in range(1, TOGETHER + 1):
+        for lease_id in range(1, MAX_EXPIRIES_PER_S + 1):
             lessor.grant(lease_id, 10)
         lessor.promote(100.0, ELECTION_S)
-        assert {lessor.time_to_live(lease_id, 100.0).ttl_s for lease_id in range(1, TOGETHER + 1)} == {10}
+        assert {lessor.time_to_live(lease_id, 100.0).ttl_s for lease_id in range(1, MAX_EXPIRIES_PER_S + 1)} == {10}
 
     def test_time_is_kept_only_before_the_moment_leadership_is_confirmed_to(self) -> None:
         lessor = Lessor()
@@ -200,11 +200,11 @@ class TestLeadership:
         """However often there is one, the lease of a client that is gone ends."""
         lessor = leader((1, 4), (2, 20))
         run(lessor, 100.0, 101.0)
-        assert lessor.expired(102.0) == []  # a second exactly is none
-        assert lessor.expired(150.0) == []
+        assert lessor.take_expired(102.0) == []  # a second exactly is none
+        assert lessor.take_expired(150.0) == []
         assert lessor.time_to_live(1, 150.0).ttl_s == 1
         run(lessor, 150.0, 151.0)
-        assert lessor.expired(170.0) == []
+        assert lessor.take_expired(170.0) == []
         assert [now for now, _ in run(lessor, 170.0, 173.5)] == [171.25]
         assert lessor.time_to_live(2, 173.5).ttl_s == 13
 
@@ -217,12 +217,12 @@ class TestLeadership:
     def test_a_revoke_under_way_over_a_gap_stays_under_way(self) -> None:
         lessor = leader((1, 2))
         assert run(lessor, 100.0, 102.5) != []
-        assert lessor.expired(110.0) == [1]
+        assert lessor.take_expired(110.0) == [1]
         assert lessor.keep_alive(1, 110.1) == WAIT
 
     def test_a_clock_told_late_changes_nothing(self) -> None:
         lessor = leader((1, 2))
-        lessor.turn(101.0)
+        lessor.advance_clock(101.0)
         assert lessor.keep_alive(1, 100.5) == 2
         assert run(lessor, 101.0, 103.0) == []
         assert [lease_id for _, lease_id in run(lessor, 103.0, 103.5)] == [1]

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, GAP_S, LEASE_TABLE, RETRY_S, WAIT, Lessor
+from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, LEASE_TABLE, MAX_CLOCK_GAP_S, RETRY_S, WAIT, Lessor
 from tests.seeds import rounds
 
 ELECTION_S = 1.0
@@ -128,11 +128,11 @@ class Leases(RuleBasedStateMachine):
     def turn(self, step_s: float) -> None:
         begin, self.now = self.now, self.now + step_s
         if self.primary:
-            kept_s = max(0.0, min(self.now, self.valid_until) - begin) if step_s <= GAP_S else 0.0
+            kept_s = max(0.0, min(self.now, self.valid_until) - begin) if step_s <= MAX_CLOCK_GAP_S else 0.0
             for held in self.model.values():
                 held.left_s -= 0.0 if held.fresh else kept_s
                 held.fresh = False
-        self.lessor.turn(self.now)
+        self.lessor.advance_clock(self.now)
 
     @rule(lease_id=IDS)
     def keep_alive(self, lease_id: int) -> None:
@@ -152,7 +152,7 @@ class Leases(RuleBasedStateMachine):
 
     @rule()
     def expired(self) -> None:
-        asked = set(self.lessor.expired(self.now))
+        asked = set(self.lessor.take_expired(self.now))
         if not self.primary or self.now >= self.valid_until:
             assert asked == set()
             return
@@ -175,7 +175,7 @@ class Leases(RuleBasedStateMachine):
         for lease_id, held in self.model.items():
             assert set(self.lessor.keys_of(lease_id)) == held.keys
         if self.primary:
-            self.lessor.turn(self.now)
+            self.lessor.advance_clock(self.now)
             order = [self.model[lease_id].left_s for lease_id in self.lessor.leases()]
             assert order == sorted(order)
             for lease_id, held in self.model.items():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.apply.process import TASK_TIMEOUT_S
+from kvorum.node.apply.loop import TASK_TIMEOUT_S
 from kvorum.node.links.requests import Op
 from kvorum.pb.rpc_pb2 import (
     HashKVRequest,
@@ -27,7 +27,7 @@ def apply(apply: ApplyUnderTest, clock: MonotonicClock) -> ApplyUnderTest:
     lease = LeaseGrantRequest(ID=5, TTL=1000)
     logged = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=5, remaining_TTL=400)])
     apply.turn(apply.entries(normal(batch(lease, logged, *[PutRequest(key=b"%05d" % key) for key in range(KEYS)]))))
-    while (patience_s := apply.apply.patience_s()) < 10 * TASK_TIMEOUT_S:
+    while (patience_s := apply.apply.poll_timeout_s()) < 10 * TASK_TIMEOUT_S:
         clock.now_s += patience_s
         apply.turn()
     apply.answered()
@@ -36,18 +36,18 @@ def apply(apply: ApplyUnderTest, clock: MonotonicClock) -> ApplyUnderTest:
 
 
 def test_one_key(apply: ApplyUnderTest) -> None:
-    patience_s = apply.apply.patience_s()
+    patience_s = apply.apply.poll_timeout_s()
     apply.turn(reads(get(b"00001")))
     ((_, _, body),) = apply.answered()
     assert RangeResponse.FromString(body).count == 1
-    assert apply.apply.patience_s() == patience_s, "nothing else was looked at"
+    assert apply.apply.poll_timeout_s() == patience_s, "nothing else was looked at"
 
 
 @pytest.mark.parametrize("read", [get(b"0", b"1"), (Op.HASH_KV, HashKVRequest().SerializeToString())])
 def test_a_long_one_begins_at_once(apply: ApplyUnderTest, read: tuple[int, bytes]) -> None:
     apply.turn(reads(read))
     while not apply.answered():
-        assert apply.apply.patience_s() == 0
+        assert apply.apply.poll_timeout_s() == 0
         apply.turn()
 
 

@@ -117,7 +117,7 @@ def test_what_was_changed_is_found_after_a_start_with_the_removed_ids(machine: M
 def test_a_change_is_executed_once_however_a_crash_falls(machine: MachineUnderTest, committed: bool) -> None:
     """Twice would answer `member ID already exist`, and another member's bytes would differ."""
     entries = [changed(Op.MEMBER_ADD, LEARNER), normal(batch(PutRequest(key=b"a"), first=2))]
-    machine.machine.load(frame(machine.machine.applied_index + 1, *entries))
+    machine.machine.load_frame(frame(machine.machine.applied_index + 1, *entries))
     while not machine.machine.step():
         pass
     if committed:
@@ -132,7 +132,7 @@ def test_a_change_is_executed_once_however_a_crash_falls(machine: MachineUnderTe
 def test_no_commit_falls_between_a_change_and_the_end_of_its_entry(machine: MachineUnderTest) -> None:
     """Raft starts with the members of the cursor's entry: with those of half an entry it would refuse the change."""
     put = normal(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))
-    machine.machine.load(frame(3, put, changed(Op.MEMBER_ADD, LEARNER), put))
+    machine.machine.load_frame(frame(3, put, changed(Op.MEMBER_ADD, LEARNER), put))
     seen = set()
     ended = False
     while not ended:

@@ -11,7 +11,7 @@ def test_what_one_turn_brought_leaves_in_one_frame_per_front() -> None:
     outbox = Outbox(links.outlet, links.send)
     outbox.add(FRONT, [REPLY.pack(1, 1, 0) + b"a"])
     outbox.reply(FRONT, 2, b"bb")
-    outbox.part(FRONT, 3, b"c")
+    outbox.partial_reply(FRONT, 3, b"c")
     outbox.fail(FRONT, 4, 5, "no")
     outbox.add(FRONT + 1, [])
     outbox.reply(FRONT + 1, 9, b"")
@@ -26,9 +26,9 @@ def test_without_credit_replies_wait_and_one_front_does_not_hold_up_another() ->
     links = FakeLinks(2, credit_bytes=10)
     outbox = Outbox(links.outlet, links.send)
     outbox.reply(FRONT, 1, bytes(100))
-    assert outbox.open(FRONT), "what waits is one frame, which may be larger than the credit that is left"
+    assert outbox.has_credit(FRONT), "what waits is one frame, which may be larger than the credit that is left"
     outbox.flush()
-    assert not outbox.open(FRONT)
+    assert not outbox.has_credit(FRONT)
     outbox.reply(FRONT, 2, b"x")
     outbox.reply(FRONT + 1, 3, b"y")
     outbox.flush()

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.node.apply import process
+from kvorum.node.apply import loop
 from kvorum.node.apply.host import host, quota
 from kvorum.node.apply.host.heartbeat import HeartbeatThread
 from kvorum.node.apply.host.host import Job
@@ -20,15 +20,15 @@ from kvorum.node.apply.writes.flusher import FLUSH_REQUESTS, Flusher
 from kvorum.node.links.frames import (
     APPLIED,
     CHECKPOINT,
-    CHECKPOINT_ASK,
+    CHECKPOINT_REQUEST,
     FLUSHED,
     HEADER_BYTES,
     LEADERSHIP,
     Frame,
     Kind,
     Process,
-    pack,
-    unpack,
+    pack_frame,
+    unpack_frame,
 )
 from kvorum.node.links.requests import MORE, REPLY, Op
 from kvorum.pb.internal_pb2 import MembershipState
@@ -81,9 +81,9 @@ def writes(monkeypatch: pytest.MonkeyPatch) -> FailingWrites:
 def test_raft_gets_the_checkpoint_it_asks_for(apply: ApplyUnderTest) -> None:
     apply.lead()
     Path(apply.child.config.snap_path).mkdir()
-    ask = unpack(pack(Process.RAFT, Kind.CHECKPOINT_ASK, 0, CHECKPOINT_ASK.pack(3)))
+    ask = unpack_frame(pack_frame(Process.RAFT, Kind.CHECKPOINT_REQUEST, 0, CHECKPOINT_REQUEST.pack(3)))
     apply.turn(control=(ask,))
-    assert apply.apply.patience_s() <= 2 * process.TASK_TIMEOUT_S
+    assert apply.apply.poll_timeout_s() <= 2 * loop.TASK_TIMEOUT_S
 
     def answered() -> bool:
         apply.turn()
@@ -101,7 +101,7 @@ def test_raft_gets_the_checkpoint_it_asks_for(apply: ApplyUnderTest) -> None:
 def test_nothing_is_served_before_the_first_entry_of_the_term_is_applied(apply: ApplyUnderTest) -> None:
     apply.turn(apply.entries(founding(), normal(batch(PutRequest(key=b"a")), term=1)))
     assert not apply.links.take(FRONT, Kind.SERVING)
-    control = (unpack(pack(Process.RAFT, Kind.LEADERSHIP, 0, LEADERSHIP.pack(2, MEMBER, 2, True))),)
+    control = (unpack_frame(pack_frame(Process.RAFT, Kind.LEADERSHIP, 0, LEADERSHIP.pack(2, MEMBER, 2, True))),)
     apply.turn(control=control)
     assert not apply.links.take(FRONT, Kind.SERVING)
     apply.turn(apply.entries(normal(term=2)))
@@ -160,7 +160,7 @@ def test_a_failed_write_is_repeated_after_a_while_only(apply: ApplyUnderTest, wr
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"b"), first=2))))
     assert apply.answered() == []
     assert apply.apply._writes.state is pipeline.DISK_FULL
-    assert 0 < apply.apply.patience_s() <= process.TICK_S
+    assert 0 < apply.apply.poll_timeout_s() <= loop.TICK_S
 
 
 @pytest.mark.parametrize("error", [Exception("Corruption: block checksum mismatch"), OSError("other")])
@@ -177,13 +177,13 @@ def test_another_failure_of_the_database_ends_the_process(
 
 def refusal(sequence: int) -> Frame:
     text = b"etcdserver: mvcc: database space exceeded"
-    return unpack(pack(Process.RAFT, Kind.REPLIES, 0, REPLY.pack(sequence, len(text), 8) + text))
+    return unpack_frame(pack_frame(Process.RAFT, Kind.REPLIES, 0, REPLY.pack(sequence, len(text), 8) + text))
 
 
 def test_an_alarm_that_the_log_had_no_room_for_is_proposed_again(
     apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process, "TICK_S", 0.0)
+    monkeypatch.setattr(loop, "TICK_S", 0.0)
     apply.lead()
     assert apply.proposals() == []
     monkeypatch.setattr(quota, "RESERVE_BYTES", 1 << 62)
@@ -206,7 +206,7 @@ def test_MA15_the_quota_is_looked_at_after_each_mebibyte(tmp_path: Path) -> None
     for number in range(5):
         puts = [PutRequest(key=b"%d" % key, value=bytes(60_000)) for key in range(5)]
         apply.turn(apply.entries(normal(batch(*puts, first=1 + 5 * number))))
-        while apply.apply._machine.busy:
+        while apply.apply._machine.has_frame:
             apply.turn()
     assert apply.proposals() == [(Op.ALARM, alarm_of_this_member())]
     apply.close()
@@ -215,20 +215,20 @@ def test_MA15_the_quota_is_looked_at_after_each_mebibyte(tmp_path: Path) -> None
 def test_a_lease_expires_only_after_the_keep_alives_that_came(
     apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process, "EXPIRY_S", 0.0)
+    monkeypatch.setattr(loop, "EXPIRY_INTERVAL_S", 0.0)
     apply.lead()
     apply.turn(apply.entries(normal(batch(LeaseGrantRequest(ID=5, TTL=2)))))
-    monkeypatch.setattr(apply.apply._lessor, "expired", lambda _now: [5])
-    monkeypatch.setattr(apply.apply._reads, "answer", lambda: True)
+    monkeypatch.setattr(apply.apply._lessor, "take_expired", lambda _now: [5])
+    monkeypatch.setattr(apply.apply._reads, "serve", lambda: True)
     apply.turn()
     assert apply.proposals() == []
-    monkeypatch.setattr(apply.apply._reads, "answer", lambda: False)
+    monkeypatch.setattr(apply.apply._reads, "serve", lambda: False)
     apply.turn()
     assert apply.proposals() == [(Op.LEASE_REVOKE, LeaseRevokeRequest(ID=5).SerializeToString())]
 
 
 def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.node.apply.machine.lessor.IN_FLIGHT", 10)
+    monkeypatch.setattr("kvorum.node.apply.machine.lessor.MAX_IN_FLIGHT", 10)
     clock = MonotonicClock()
     apply = ApplyUnderTest(tmp_path, now=clock)
     apply.lead()
@@ -246,16 +246,16 @@ def test_L22_the_next_revokes_follow_without_a_timer(tmp_path: Path, monkeypatch
 def test_a_long_backlog_is_worked_off_turn_by_turn(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant 9: reads are answered between two turns, and the process says that it lives."""
     apply.lead()
-    monkeypatch.setattr(pipeline, "TURN_S", 0.0005)
+    monkeypatch.setattr(pipeline, "TIME_BUDGET_S", 0.0005)
     puts = [PutRequest(key=b"%d" % number) for number in range(5000)]
     apply.turn(apply.entries(normal(batch(*puts))), reads(get(b"0")))
-    assert apply.apply._machine.busy
-    assert apply.apply.patience_s() == 0
+    assert apply.apply._machine.has_frame
+    assert apply.apply.poll_timeout_s() == 0
     first = apply.answered()
     assert first[-1][:2] == (0, 0)
     assert 0 < len(first) < 5000
     answered = len(first) - 1
-    while apply.apply._machine.busy:
+    while apply.apply._machine.has_frame:
         apply.turn()
     apply.turn()
     assert answered + len(apply.answered()) == 5000
@@ -304,12 +304,14 @@ def test_where_it_stands_is_the_first_word_to_raft(apply: ApplyUnderTest) -> Non
     apply.apply.start()
     (data,) = apply.links.take(Process.RAFT, Kind.APPLIED)
     assert APPLIED.unpack_from(data, HEADER_BYTES) == (2, 2)
-    assert apply.links.opened == {(Process.RAFT, kind) for kind in (Kind.ENTRIES, Kind.AHEAD, Kind.REPLIES)}
+    assert apply.links.opened == {
+        (Process.RAFT, kind) for kind in (Kind.ENTRIES, Kind.SPECULATIVE_ENTRIES, Kind.REPLIES)
+    }
 
 
 def test_packed_replies_are_split() -> None:
     packed = [REPLY.pack(1, 2, 0) + b"ab", REPLY.pack(2, 0, 5), REPLY.pack(3, 1, 0) + b"c"]
-    assert list(split_replies(pack(1, Kind.REPLIES, 0, b"".join(packed)))) == packed
+    assert list(split_replies(pack_frame(1, Kind.REPLIES, 0, b"".join(packed)))) == packed
 
 
 # flushing
@@ -343,16 +345,16 @@ def run_at_once(_name: str, work: Callable[[], None]) -> Job:
 
 def flushed(flusher: Flusher, now: float, *, has_room: bool = True) -> int | None:
     """What a tick says; a flush that it begins is over when it returns."""
-    return flusher.tick(now, has_room=has_room)
+    return flusher.tick(now, has_disk_space=has_room)
 
 
 def test_a_flush_begins_after_enough_requests_and_its_index_is_told_when_it_is_over() -> None:
     database = FakeDatabase()
     flusher = Flusher(database, Lines().logger, run_at_once)
     database.index = 7
-    flusher.wrote(FLUSH_REQUESTS - 1, 0)
+    flusher.on_commit(FLUSH_REQUESTS - 1, 0)
     assert [flushed(flusher, 0), flushed(flusher, 0)] == [None, None]
-    flusher.wrote(1, 0)
+    flusher.on_commit(1, 0)
     assert [flushed(flusher, 0), flushed(flusher, 0), flushed(flusher, 0)] == [None, 7, None]
 
 
@@ -361,7 +363,7 @@ def test_no_flush_begins_without_room_and_a_failed_one_is_tried_again(error: str
     database, log = FakeDatabase(), Lines()
     flusher = Flusher(database, log.logger, run_at_once)
     database.index = 7
-    flusher.wrote(FLUSH_REQUESTS, 0)
+    flusher.on_commit(FLUSH_REQUESTS, 0)
     assert [flushed(flusher, 0, has_room=False), flushed(flusher, 0, has_room=False)] == [None, None]
     database.error = Exception(error)
     assert [flushed(flusher, 0), flushed(flusher, 1)] == [None, None]
@@ -375,7 +377,7 @@ def test_a_bug_in_a_flush_ends_the_process() -> None:
     database = FakeDatabase()
     flusher = Flusher(database, Lines().logger, run_at_once)
     database.error = ValueError("a bug")
-    flusher.wrote(FLUSH_REQUESTS, 0)
+    flusher.on_commit(FLUSH_REQUESTS, 0)
     assert flushed(flusher, 0) is None
     with pytest.raises(ValueError, match="a bug"):
         flushed(flusher, 0)
@@ -383,11 +385,14 @@ def test_a_bug_in_a_flush_ends_the_process() -> None:
 
 def test_MA15_shortage() -> None:
     gib = 1 << 30
-    assert quota.shortage(99, 100, gib, 0) is None
-    assert quota.shortage(100, 100, gib, 0) == "the database size is 100 bytes, and its quota is 100"
-    assert quota.shortage(100, None, gib, 0) is None
-    assert quota.shortage(0, None, quota.RESERVE_BYTES + 5, 5) is None
-    assert quota.shortage(0, None, quota.RESERVE_BYTES + 4, 5) == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"
+    assert quota.no_space_reason(99, 100, gib, 0) is None
+    assert quota.no_space_reason(100, 100, gib, 0) == "the database size is 100 bytes, and its quota is 100"
+    assert quota.no_space_reason(100, None, gib, 0) is None
+    assert quota.no_space_reason(0, None, quota.RESERVE_BYTES + 5, 5) is None
+    assert (
+        quota.no_space_reason(0, None, quota.RESERVE_BYTES + 4, 5)
+        == f"the disk has {quota.RESERVE_BYTES + 4} bytes left"
+    )
 
 
 # compaction's pace
@@ -419,7 +424,7 @@ class CompactorUnderTest:
         began = self.clock.now_s
         while (due_at := self.compactor.due_at) is not None:
             self.clock.now_s = max(self.clock.now_s, due_at)
-            self.compactor.run()
+            self.compactor.run_slice()
             slices += 1
         self.outbox.flush()
         return slices, self.clock.now_s - began
@@ -447,7 +452,7 @@ def test_slices_get_smaller_where_rows_take_long(tmp_path: Path) -> None:
     under_test.store.commit()
     under_test.clock.step_s = 0.005
     for _ in range(5):
-        under_test.compactor.run()
+        under_test.compactor.run_slice()
         due_at = under_test.compactor.due_at
         assert due_at is not None
         under_test.clock.now_s = due_at
@@ -462,10 +467,10 @@ def test_C7_a_physical_compaction_is_answered_when_its_rows_are_gone(tmp_path: P
     under_test = CompactorUnderTest(tmp_path / "db", 100)
     compactor, store = under_test.compactor, under_test.store
     store.compact(50)
-    compactor.wait(FRONT, 1, b"first")
+    compactor.add_waiter(FRONT, 1, b"first")
     store.compact(60)
-    compactor.wait(FRONT, 2, b"second")
-    compactor.run()
+    compactor.add_waiter(FRONT, 2, b"second")
+    compactor.run_slice()
     assert store.store.compaction.finished_revision == -1, "not before it is committed"
     store.commit()
     under_test.outbox.flush()
@@ -474,7 +479,7 @@ def test_C7_a_physical_compaction_is_answered_when_its_rows_are_gone(tmp_path: P
     answered: list[tuple[int, int]] = []
     while (due_at := compactor.due_at) is not None:
         under_test.clock.now_s = max(under_test.clock.now_s, due_at)
-        compactor.run()
+        compactor.run_slice()
         under_test.outbox.flush()
         for sequence, code, _ in answers(under_test.links.take(FRONT, Kind.REPLIES)):
             assert code == 0
@@ -491,7 +496,7 @@ def test_a_slice_that_finds_the_disk_full_is_repeated(tmp_path: Path, writes: Fa
     writes.error = Exception(FULL)
     while not under_test.log.has("cannot compact the database"):
         under_test.clock.now_s = compactor.due_at or 0.0
-        compactor.run()
+        compactor.run_slice()
     assert compactor.due_at == under_test.clock.now_s + RETRY_S
     writes.error = None
     under_test.run_to_end()
@@ -537,7 +542,7 @@ def test_C7_over_the_shell(apply: ApplyUnderTest) -> None:
 
 @pytest.mark.usefixtures("undeferred")
 def test_the_index_that_is_durable_is_told_to_raft(apply: ApplyUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "TICK_S", 0.0)
+    monkeypatch.setattr(loop, "TICK_S", 0.0)
     monkeypatch.setattr("kvorum.node.apply.writes.flusher.FLUSH_REQUESTS", 2)
     apply.lead()
     apply.turn(apply.entries(normal(batch(PutRequest(key=b"a"), PutRequest(key=b"b")))))

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.apply import read_index as module
-from kvorum.node.apply.read_index import RETRY_S, PendingReads, ReadIndex, split
+from kvorum.node.apply.read_index import RETRY_S, PendingReads, ReadIndex, split_linearizable
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, LINEARIZABLE, Op, pack_read
 from kvorum.pb.rpc_pb2 import RangeRequest
 
@@ -30,10 +30,10 @@ class Under:
             assert self.index.add(16, read, 0, self.now)
 
     def ask(self) -> int | None:
-        return self.index.ask(self.now)
+        return self.index.next_request(self.now)
 
     def ready(self, applied: int) -> list[bytes]:
-        return names(self.index.ready(applied))
+        return names(self.index.take_ready(applied))
 
     def is_empty(self) -> bool:
         return (self.index.waiting, self.index.waiting_bytes, self.index.due_at) == (0, 0, None)
@@ -102,17 +102,17 @@ def test_P13_a_read_is_given_up_after_its_own_time() -> None:
     under.now += 3
     under.add(b"b")
     under.now += 3.9
-    assert names(under.index.expired(under.now)) == []
+    assert names(under.index.take_expired(under.now)) == []
     under.now += 0.1
     assert under.index.due_at is not None and under.index.due_at <= under.now
-    assert names(under.index.expired(under.now)) == [b"a"]
+    assert names(under.index.take_expired(under.now)) == [b"a"]
     assert under.index.failed == 0, "nobody has failed it"
     number = under.ask()
     assert number is not None, "the next is asked for at once"
     under.index.on_index(1, 10)
     assert under.ready(10) == [], "nobody waits for that any more"
     under.now += 3
-    assert names(under.index.expired(under.now)) == [b"b"]
+    assert names(under.index.take_expired(under.now)) == [b"b"]
     assert under.is_empty()
 
 
@@ -122,7 +122,7 @@ def test_a_read_whose_index_is_known_is_not_given_up() -> None:
     under.ask()
     under.index.on_index(1, 10)
     under.now += 100
-    assert names(under.index.expired(under.now)) == []
+    assert names(under.index.take_expired(under.now)) == []
     assert under.ready(10) == [b"a"]
 
 
@@ -162,7 +162,7 @@ def test_a_sole_voter_s_reads_are_all_released() -> None:
     under.add(b"b")
     under.ask()
     under.add(b"c")
-    assert sorted(names(under.index.release())) == [b"a", b"b", b"c"]
+    assert sorted(names(under.index.take_all())) == [b"a", b"b", b"c"]
     assert under.is_empty()
     under.index.on_index(2, 10)
     assert under.ready(10) == []
@@ -199,9 +199,9 @@ def record(number: int, op: int, body: bytes, flags: int = 0) -> bytes:
 
 def test_frames_of_one_kind_are_not_copied() -> None:
     data = frame(record(0, Op.RANGE, LONE), record(1, Op.TXN_READ, b"", LINEARIZABLE))
-    assert split(data, len(SKIPPED)) == (data, None)
+    assert split_linearizable(data, len(SKIPPED)) == (data, None)
     data = frame(record(0, Op.RANGE, SERIALIZABLE), record(1, Op.TXN_READ, b""), record(2, Op.LEASE_LEASES, b""))
-    waits, others = split(data, len(SKIPPED))
+    waits, others = split_linearizable(data, len(SKIPPED))
     assert waits is None and others is data
 
 
@@ -213,7 +213,7 @@ def test_a_mixed_frame_is_parted_in_order() -> None:
         record(3, Op.RANGE_STREAM, SERIALIZABLE),
         record(4, Op.RANGE, LONE),
     ]
-    assert split(frame(*records), len(SKIPPED)) == (
+    assert split_linearizable(frame(*records), len(SKIPPED)) == (
         frame(records[0], records[2], records[4]),
         frame(records[1], records[3]),
     )
@@ -232,13 +232,13 @@ def test_a_range_waits_unless_it_is_serializable(
 ) -> None:
     request = RangeRequest(key=key, range_end=range_end, limit=limit, revision=revision, serializable=serializable)
     data = frame(record(0, Op.RANGE, request.SerializeToString() + unknown))
-    assert split(data, len(SKIPPED)) == ((None, data) if serializable else (data, None))
+    assert split_linearizable(data, len(SKIPPED)) == ((None, data) if serializable else (data, None))
 
 
 @given(body=st.binary(max_size=20) | st.just(b"\x388"))
 def test_what_does_not_parse_is_not_held_up_where_that_is_seen(body: bytes) -> None:
     data = frame(record(0, Op.RANGE, body))
-    waits, others = split(data, len(SKIPPED))
+    waits, others = split_linearizable(data, len(SKIPPED))
     assert (waits, others) in ((data, None), (None, data))
     if b"8" not in body:
         assert others is None

@@ -20,5 +20,5 @@ def test_it_is_not_reopened_until_the_failed_compaction_fits():
     for now in range(70):
         quota_left = (100 if now < 60 else 300) << 20
         health.tick(now)
-        assert "000009.sst" in health.error and (now >= 60 or not host.restart.called)
-    assert host.restart.called
+        assert "000009.sst" in health.error and (now >= 60 or not host.request_restart.called)
+    assert host.request_restart.called

@@ -48,7 +48,7 @@ class Harness:
             self.now += took_s
             return b"reply"
 
-        assert self.times.apart(op, handler)(request.SerializeToString()) == b"reply"
+        assert self.times.timed(op, handler)(request.SerializeToString()) == b"reply"
 
 
 def counted(times: ApplyTimer, name: str) -> dict[tuple[str, ...], tuple[int, float]]:
@@ -60,8 +60,8 @@ def test_puts_share_what_the_others_leave_of_a_slice() -> None:
     h = Harness()
     h.execute(Op.DELETE_RANGE, DeleteRangeRequest(key=b"a"), 0.002)
     h.execute(Op.TXN, TxnRequest(), 0.001)
-    h.times.executed(0.005, 6, {Op.PUT: 1, Op.LEASE_REVOKE: 1})
-    h.times.executed(0.0, 0, {})
+    h.times.observe_slice(0.005, 6, {Op.PUT: 1, Op.LEASE_REVOKE: 1})
+    h.times.observe_slice(0.0, 0, {})
     assert h.counted(APPLY) == {
         ("v3", "DeleteRange", "true"): (1, 0.002),
         ("v3", "Txn", "true"): (1, 0.001),
@@ -94,8 +94,8 @@ def test_a_slow_request_is_told_with_its_name() -> None:
         },
     ]
     h.lines.clear()
-    h.times.executed(0.4, 5, {})
-    h.times.executed(0.5, 5, {})
+    h.times.observe_slice(0.4, 5, {})
+    h.times.observe_slice(0.5, 5, {})
     assert [(line["took"], line["request"]) for line in h.lines] == [("500ms", "put: 5 together")]
     assert h.figures.slow_applies == 3
 
@@ -107,21 +107,21 @@ def test_a_handler_that_fails_is_left_to_the_slice() -> None:
         raise ApiError(errors.LEASE_NOT_FOUND)
 
     with pytest.raises(ApiError):
-        h.times.apart(Op.LEASE_REVOKE, handler)(b"")
+        h.times.timed(Op.LEASE_REVOKE, handler)(b"")
     assert h.counted(APPLY) == {}
 
 
 def test_short_reads_share_their_time_and_each_waited_for_itself() -> None:
     h = Harness()
     came_s, began_s = h.now - 0.05, h.now - 0.01
-    assert not h.times.read_together(came_s, began_s, 10, 2, {Op.RANGE: 3, Op.TXN_READ: 2})
+    assert not h.times.observe_read_batch(came_s, began_s, 10, 2, {Op.RANGE: 3, Op.TXN_READ: 2})
     assert h.counted(RANGE) == {("false",): (3, 0.003), ("true",): (5, 0.005)}
     assert h.counted(REQUEST) == {
         ("Range", "false"): (3, 0.15),
         ("Range", "true"): (5, 0.25),
         ("ReadonlyTxn", "false"): (2, 0.1),
     }
-    assert h.times.read_together(h.now - 0.2, began_s, 3, 0, {})
+    assert h.times.observe_read_batch(h.now - 0.2, began_s, 3, 0, {})
     assert h.figures.slow_applies == 3
 
 
@@ -130,10 +130,10 @@ def test_slow_reads_are_told_as_the_reference_does() -> None:
     header = b"\n\x02\x18\x07"
     reply = header + b"\x12\x03\n\x01a" + b" \x01"
     request = RangeRequest(key=b"a").SerializeToString()
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, reply))
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, b"", "compacted"))
-    h.times.read_alone(h.now - 0.3, h.now - 0.1, CompletedRead(Op.HASH_KV, b"", header))
-    h.times.read_alone(h.now - 0.09, h.now - 0.09, CompletedRead(Op.TXN_READ, b"", header))
+    h.times.observe_sliced_read(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, reply))
+    h.times.observe_sliced_read(h.now - 0.3, h.now - 0.1, CompletedRead(Op.RANGE, request, b"", "compacted"))
+    h.times.observe_sliced_read(h.now - 0.3, h.now - 0.1, CompletedRead(Op.HASH_KV, b"", header))
+    h.times.observe_sliced_read(h.now - 0.09, h.now - 0.09, CompletedRead(Op.TXN_READ, b"", header))
     common = {"took": "300ms", "expected-duration": "100ms"}
     assert h.lines == [
         common
@@ -150,11 +150,11 @@ def test_reads_that_waited_for_their_read_index_are_slow(tmp_path: Path) -> None
     under_test.reads.on_frame(reads(get(b"a"), get(b"b", serializable=True), get(b"", serializable=True)))
     under_test.turn()
     assert under_test.slow == []
-    number = under_test.reads.read_index.ask(under_test.clock.now_s)
+    number = under_test.reads.read_index.next_request(under_test.clock.now_s)
     assert number is not None
     under_test.clock.now_s += 2
     under_test.reads.read_index.on_index(number, 0)
-    under_test.reads.release(under_test.reads.read_index.ready(0))
+    under_test.reads.enqueue_ready(under_test.reads.read_index.take_ready(0))
     under_test.turn()
     assert [(line["took"], line["request"]) for line in under_test.slow] == [("2s", 'key:"a"')]
     assert counted(under_test.times, REQUEST) == {
@@ -168,11 +168,11 @@ def test_reads_that_waited_for_their_read_index_are_slow(tmp_path: Path) -> None
 def test_apply_gives_the_series(tmp_path: Path) -> None:
     apply = ApplyUnderTest(tmp_path)
     apply.lead()
-    before = counted(apply.apply._times, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
+    before = counted(apply.apply._timer, APPLY).get(("v3", "Put", "true"), (0, 0.0))[0]
     requests = [PutRequest(key=b"a"), DeleteRangeRequest(key=b"a"), PutRequest(key=b"b", lease=7), PutRequest(key=b"c")]
     apply.turn(apply.entries(normal(batch(*requests))))
     apply.turn(reads(get(b"a")))
-    found = counted(apply.apply._times, APPLY)
+    found = counted(apply.apply._timer, APPLY)
     assert found["v3", "Put", "true"][0] == before + 2
     assert (found["v3", "DeleteRange", "true"][0], found["v3", "Put", "false"][0]) == (1, 1)
     metrics = apply.state()["metrics"]

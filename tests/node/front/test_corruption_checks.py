@@ -12,8 +12,8 @@ from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash, Told
 from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
 from kvorum.node.front.member import Limits, Member
-from kvorum.node.links.frames import Kind, Process, pack
-from kvorum.node.links.requests import FIRST_READ_SEQUENCE, LINEARIZABLE, OWN, READ, REPLY, Op
+from kvorum.node.links.frames import Kind, Process, pack_frame
+from kvorum.node.links.requests import FIRST_READ_SEQUENCE, INTERNAL_USER, LINEARIZABLE, READ, REPLY, Op
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType, HashKVResponse, ResponseHeader
@@ -168,11 +168,11 @@ def test_the_others_are_asked_where_they_listen_and_apply_for_this_member_s_hash
     reply = HashKVResponse(header=ResponseHeader(revision=12), hash=7, compact_revision=3, hash_revision=10)
     packed = [REPLY.pack(FIRST_READ_SEQUENCE, reply.ByteSize(), 0) + reply.SerializeToString()]
     packed.append(REPLY.pack(FIRST_READ_SEQUENCE + 1, 0, errors.TIMEOUT.code))
-    calls.on_replies(pack(Process.APPLY, Kind.REPLIES, 0, b"".join(packed)))
+    calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, b"".join(packed)))
     assert heard[2:] == [PeerHash(DATA, 12), Status(errors.TIMEOUT.code, "")]
 
 
-@pytest.mark.parametrize(("with_users", "expected"), [(True, OWN), (False, b"")])
+@pytest.mark.parametrize(("with_users", "expected"), [(True, INTERNAL_USER), (False, b"")])
 def test_an_alarm_is_logged_for_the_member(with_users: bool, expected: bytes) -> None:
     """It needs no right while users are on, and names none to a release without users."""
     proposed: list[tuple[int, bytes, bytes]] = []

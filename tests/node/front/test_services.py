@@ -18,7 +18,7 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services import health, kv, lease, maintenance
 from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
-from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, batches
+from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, Op, iter_batches
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.health_pb2 import HealthCheckRequest
 from kvorum.pb.rpc_pb2 import (
@@ -62,7 +62,7 @@ class Front:
     def last(self) -> tuple[int, bytes]:
         """Op and body of the one request that was sent last."""
         payload = self.sent[-1]
-        (batch,) = batches(payload)
+        (batch,) = iter_batches(payload)
         length, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
         body_at = batch.records_at + RECORD.size
         return op, payload[body_at : body_at + length]

@@ -11,8 +11,8 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack
-from kvorum.node.links.inbox import DATAGRAM_BYTES, MAX_FRAMES, BoundDatagrams, Datagrams, Inbox, Sender
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
+from kvorum.node.links.inbox import DATAGRAM_BYTES, MAX_FRAMES, DatagramReceiver, DatagramSender, Inbox, Sender
 
 
 class Way:
@@ -55,7 +55,7 @@ class Ways:
         self.senders = [Sender(process, self.queue, self.datagrams) for process in (Process.RAFT, Process.FRONT)]
 
     def read(self) -> list[tuple[int, bytes]]:
-        return [(frame.sender, frame.data[HEADER_BYTES:]) for frame in self.inbox.read(queued=True)]
+        return [(frame.sender, frame.data[HEADER_BYTES:]) for frame in self.inbox.read(read_queue=True)]
 
 
 @given(
@@ -104,16 +104,16 @@ def test_the_queue_is_left_alone_unless_it_is_asked_for_and_says_whether_more_ma
     for _ in range(MAX_FRAMES + 1):
         ways.senders[0].send(Kind.REPLIES, 0, b"")
         ways.queue.deliver()
-    assert ways.inbox.read(queued=False) == []
-    assert len(ways.inbox.read(queued=True)) == MAX_FRAMES
-    assert ways.inbox.left
-    assert len(ways.inbox.read(queued=True)) == 1
-    assert not ways.inbox.left
+    assert ways.inbox.read(read_queue=False) == []
+    assert len(ways.inbox.read(read_queue=True)) == MAX_FRAMES
+    assert ways.inbox.has_more_queued
+    assert len(ways.inbox.read(read_queue=True)) == 1
+    assert not ways.inbox.has_more_queued
 
 
 def test_a_frame_that_comes_twice_is_a_broken_invariant() -> None:
     ways = Ways()
-    frame = pack(Process.RAFT, Kind.REPLIES, 0, b"", 0)
+    frame = pack_frame(Process.RAFT, Kind.REPLIES, 0, b"", 0)
     ways.datagrams.arrived += [frame, frame]
     with pytest.raises(AssertionError, match="frame 0 came again"):
         ways.read()
@@ -122,10 +122,10 @@ def test_a_frame_that_comes_twice_is_a_broken_invariant() -> None:
 def test_datagrams_are_refused_until_somebody_is_there_and_while_the_socket_is_full() -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = str(Path(directory) / "inbox")
-        datagrams = Datagrams(path)
+        datagrams = DatagramSender(path)
         with pytest.raises(FileNotFoundError):
             datagrams.send(b"early")
-        inbox = BoundDatagrams(path)
+        inbox = DatagramReceiver(path)
         sent = 0
         with pytest.raises(BlockingIOError):
             while True:

@@ -9,21 +9,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.node.links.frames import HEADER_BYTES, MAX_FRONTS, Kind, Process, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, MAX_FRONTS, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.link import Inlet, Outlet
-from kvorum.node.links.link_zmq import DATAGRAMS, Links, address
+from kvorum.node.links.link_zmq import DATAGRAM_SUFFIX, Links, inbox_path
 from tests.node.links.waiting import wait_for
 
 
 def test_an_outlet_without_credit_is_closed_and_one_frame_may_overdraw() -> None:
     outlet = Outlet()
-    assert not outlet.open()
+    assert not outlet.has_credit()
     outlet.grant(10)
-    assert outlet.open()
+    assert outlet.has_credit()
     assert outlet.advance(1000) == 0  # a frame larger than the window passes, or it never could
-    assert not outlet.open()
+    assert not outlet.has_credit()
     outlet.grant(1001)
-    assert outlet.open()
+    assert outlet.has_credit()
     assert outlet.advance(1) == 1000
 
 
@@ -53,13 +53,13 @@ def test_whatever_the_schedule_the_window_bounds_what_is_between_and_everything_
     window: int, sizes: list[int], schedule: list[bool]
 ) -> None:
     outlet, inlet = Outlet(), Inlet(window)
-    granted = inlet.grant()
+    granted = inlet.next_grant()
     assert granted == window
     outlet.grant(window)
     to_send, between, arrived = list(sizes), [], []
     steps = iter(schedule + [True, False] * (len(sizes) + 1))
     for send in steps:
-        if send and to_send and outlet.open():
+        if send and to_send and outlet.has_credit():
             size = to_send.pop(0)
             between.append((outlet.advance(size), size))
         elif not send and between:
@@ -67,7 +67,7 @@ def test_whatever_the_schedule_the_window_bounds_what_is_between_and_everything_
             inlet.accept(start, start + size)
             inlet.consume(size)
             arrived.append(size)
-            more = inlet.grant()
+            more = inlet.next_grant()
             if more is not None:
                 outlet.grant(more)
         assert sum(size for _, size in between) <= window + max(sizes, default=0)
@@ -76,14 +76,16 @@ def test_whatever_the_schedule_the_window_bounds_what_is_between_and_everything_
 
 @given(st.binary(max_size=100), st.integers(0, 1 << 60))
 def test_a_frame_reads_back(payload: bytes, start: int) -> None:
-    frame = unpack(pack(Process.RAFT, Kind.ENTRIES, start, payload))
+    frame = unpack_frame(pack_frame(Process.RAFT, Kind.ENTRIES, start, payload))
     assert frame[:4] == (Process.RAFT, Kind.ENTRIES, start, start + len(payload))
     assert frame.data[HEADER_BYTES:] == payload
 
 
 def test_a_socket_path_fits_for_every_process() -> None:
     run_dir = "/run/user/1000000000/kvorum-" + "x" * 8
-    assert all(len(address(run_dir, p, c) + DATAGRAMS) <= 107 for p in range(16 + MAX_FRONTS) for c in (True, False))
+    assert all(
+        len(inbox_path(run_dir, p, c) + DATAGRAM_SUFFIX) <= 107 for p in range(16 + MAX_FRONTS) for c in (True, False)
+    )
 
 
 @pytest.fixture
@@ -107,15 +109,15 @@ def wait_data(links: Links, frames: int) -> list[bytes]:
 def test_frames_arrive_in_order_and_credit_comes_back(pair: tuple[Links, Links]) -> None:
     raft, apply = pair
     outlet = raft.outlet(Process.APPLY, Kind.ENTRIES)
-    assert not outlet.open()
-    apply.open(Process.RAFT, Kind.ENTRIES)
+    assert not outlet.has_credit()
+    apply.open_inlet(Process.RAFT, Kind.ENTRIES)
     wait_for(raft.control_fds)
     assert raft.receive_control() == []  # credit is taken in, not returned
     window = outlet.granted
     body = b"x" * (window // 4)
     for _ in range(4):
         raft.send(Process.APPLY, Kind.ENTRIES, body)
-    assert not outlet.open()
+    assert not outlet.has_credit()
     assert wait_data(apply, 4) == [body] * 4
     apply.consume(Process.RAFT, Kind.ENTRIES, 3 * len(body))
     wait_for(raft.control_fds)

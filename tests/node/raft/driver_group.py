@@ -17,8 +17,8 @@ from kvorum.node.links.frames import (
     Frame,
     Kind,
     Process,
-    pack,
-    unpack,
+    pack_frame,
+    unpack_frame,
 )
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.requests import Op, pack_batch, pack_record
@@ -208,7 +208,7 @@ class RaftUnderTest:
 
     def tell(self, kind: int, payload: bytes) -> None:
         """Apply says something apart from the streams."""
-        self.driver.on_control([unpack(pack(Process.APPLY, kind, 0, payload))])
+        self.driver.on_control([unpack_frame(pack_frame(Process.APPLY, kind, 0, payload))])
 
     def start(self, index: int = 0, term: int = 0, membership: Membership | None = None) -> "RaftUnderTest":
         state = membership.state() if membership is not None else MembershipState()
@@ -220,7 +220,7 @@ class RaftUnderTest:
 
     def entries(self) -> list[tuple[int, int, int, bytes]]:
         """(index, term, type, data) of what apply was sent since the last call."""
-        ahead = self.links.take(Process.APPLY, Kind.AHEAD)
+        ahead = self.links.take(Process.APPLY, Kind.SPECULATIVE_ENTRIES)
         found = []
         for data in self.links.take(Process.APPLY, Kind.ENTRIES) + ahead:
             at = HEADER_BYTES
@@ -317,7 +317,7 @@ class Group:
     def ask(self, member: int, op: Op, body: MemberChange | MoveLeaderRequest, sequence: int = 77) -> None:
         record = pack_record(op, body.SerializeToString())
         change = pack_batch(FRONT, member, INCARNATION, sequence, [record])
-        self[member].propose(unpack(pack(FRONT, Kind.CHANGES, 0, change)))
+        self[member].propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, change)))
 
     def close(self) -> None:
         for member in self.members.values():
@@ -345,7 +345,7 @@ def url(member: int) -> str:
 
 def proposal(size_bytes: int = 1, first: int = 1, sender: int = FRONT, count: int = 1) -> Frame:
     requests = [PutRequest(key=b"k", value=bytes(size_bytes)) for _ in range(count)]
-    return unpack(pack(sender, Kind.PROPOSALS, 0, batch(*requests, origin=sender, first=first)))
+    return unpack_frame(pack_frame(sender, Kind.PROPOSALS, 0, batch(*requests, origin=sender, first=first)))
 
 
 def data(entries: list[tuple[int, int, int, bytes]]) -> list[bytes]:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.raft import batching, leadership, writer
 from kvorum.node.raft.core import Message, MessageType
@@ -107,7 +107,7 @@ def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
     deposed.driver._work()
     deposed.driver._call_soon = scheduled.append
     own = pack_batch(Process.APPLY, A, 1, 1, [pack_record(op, b"")])
-    deposed.propose(unpack(pack(Process.APPLY, Kind.PROPOSALS, 0, own)))
+    deposed.propose(unpack_frame(pack_frame(Process.APPLY, Kind.PROPOSALS, 0, own)))
     deposed.driver.on_messages(
         successor, [Message(MessageType.HEARTBEAT, A, successor, group[successor].driver.standing[0])]
     )

@@ -8,8 +8,8 @@ from kvorum.errors import Code
 from kvorum.node import capabilities
 from kvorum.node.apply.mvcc.database import FORMAT, USERS_FORMAT
 from kvorum.node.capabilities import AUTH, CAPABILITIES, THIS_RELEASE, Capability, Release, published_version
-from kvorum.node.links.frames import Kind, Process, pack, unpack
-from kvorum.node.links.requests import OWN, Op, batches, pack_batch, pack_record
+from kvorum.node.links.frames import Kind, Process, pack_frame, unpack_frame
+from kvorum.node.links.requests import INTERNAL_USER, Op, iter_batches, pack_batch, pack_record
 from kvorum.node.start.remote_cluster import incompatibility
 from kvorum.pb.internal_pb2 import Publish
 from tests.node.apply.entries import INCARNATION
@@ -41,9 +41,9 @@ def publish(group, version_of_c, *, store_format=1, known_to=MEMBERS):
 def request(group, *ops, at=A, origin=FRONT, user=b""):
     """The sequences that were logged; they begin at 1."""
     batch = pack_batch(origin, at, INCARNATION, 1, [pack_record(op, b"", user) for op in ops])
-    group[at].propose(unpack(pack(origin, Kind.PROPOSALS, 0, batch)))
+    group[at].propose(unpack_frame(pack_frame(origin, Kind.PROPOSALS, 0, batch)))
     group.tick(25)
-    logged = [one for entry in data(group[A].entries()) for one in batches(entry)]
+    logged = [one for entry in data(group[A].entries()) for one in iter_batches(entry)]
     return [one.first_sequence + place for one in logged for place in range(one.size)]
 
 
@@ -68,7 +68,7 @@ def test_only_the_unsupported_requests_of_a_batch_are_rejected(group, at, known_
 
 def test_record_flags_and_the_proposals_of_apply_are_checked(group):
     publish(group, BARE)
-    assert request(group, Op.PUT, user=OWN) == []
+    assert request(group, Op.PUT, user=INTERNAL_USER) == []
     assert request(group, Op.LEASE_CHECKPOINT, origin=Process.APPLY) == []
     assert len(group[A].refusals(Process.APPLY)) == 1
 

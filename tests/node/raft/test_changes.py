@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code, Status
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.raft.changes import (
@@ -183,7 +183,7 @@ def test_a_frame_of_changes_is_read_one_by_one() -> None:
         pack_batch(Process.FRONT + 1, ME, 7, 40 + i, [pack_record(op, body)])
         for i, (op, body) in enumerate(zip([ADD, REMOVE], bodies, strict=True))
     ]
-    frame = pack(Process.FRONT + 1, Kind.CHANGES, 0, b"".join(packed))
+    frame = pack_frame(Process.FRONT + 1, Kind.CHANGES, 0, b"".join(packed))
     assert list(asked(frame, HEADER_BYTES)) == [
         ChangeRequest(Process.FRONT + 1, 40, ADD, bodies[0], packed[0]),
         ChangeRequest(Process.FRONT + 1, 41, REMOVE, bodies[1], packed[1]),
@@ -209,7 +209,7 @@ def ask(sequence: int) -> ChangeRequest:
 def test_MA24_MA25_a_transfer_ends_when_its_target_leads_or_at_its_deadline() -> None:
     transfers = Transfers()
     for sequence, (target, deadline) in enumerate([(2, 10.0), (3, 10.0), (2, 20.0), (3, 30.0)], 1):
-        transfers.wait(target, ask(sequence), deadline)
+        transfers.add_waiter(target, ask(sequence), deadline)
     assert transfers.on_leader(0) == []
     assert transfers.on_leader(2) == [(Process.FRONT, moved(ask(1))), (Process.FRONT, moved(ask(3)))]
     assert transfers.on_leader(2) == []

@@ -2,7 +2,7 @@
 
 from typing import cast
 
-from kvorum.node.apply.process import PROGRESS_S
+from kvorum.node.apply.loop import PROGRESS_INTERVAL_S
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.shared_indexes import SharedIndexes
@@ -21,8 +21,8 @@ def test_an_apply_that_speaks_less_often_than_leaders_are_elected_does_not_stand
         for index in range(1, 100):
             log.append([entry(index)])
             delivery.hand_out([entry(index)])
-            clock.now_s += PROGRESS_S / 3
-            assert not delivery.is_stalled(PROGRESS_S / 2)
+            clock.now_s += PROGRESS_INTERVAL_S / 3
+            assert not delivery.is_stalled(PROGRESS_INTERVAL_S / 2)
             if index % 3 == 0:
                 delivery.on_progress(index - 1)
         clock.now_s += 1.0

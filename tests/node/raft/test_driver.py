@@ -9,16 +9,16 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.links.frames import (
-    ANSWERS,
+    DEFERRED_REPLIES,
     FLUSHED,
     HEADER_BYTES,
-    KEPT,
     LEADERSHIP,
+    SYNCED,
     Frame,
     Kind,
     Process,
-    pack,
-    unpack,
+    pack_frame,
+    unpack_frame,
 )
 from kvorum.node.links.requests import BATCH, URGENT
 from kvorum.node.processes.child import ChildContext, Role
@@ -42,7 +42,7 @@ def urgent(size_bytes: int, first: int) -> Frame:
     header = list(BATCH.unpack_from(payload))
     header[3] = URGENT
     BATCH.pack_into(payload, 0, *header)
-    return unpack(pack(FRONT, Kind.PROPOSALS, 0, bytes(payload)))
+    return unpack_frame(pack_frame(FRONT, Kind.PROPOSALS, 0, bytes(payload)))
 
 
 @pytest.fixture
@@ -159,15 +159,15 @@ def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wan
     last = raft.entries()[-1][0]
     raft.propose(proposal(first=2))
     assert raft.driver.awaits_answers
-    raft.links.take(Process.APPLY, Kind.KEPT)
+    raft.links.take(Process.APPLY, Kind.SYNCED)
 
     def lend(index: int, answers: bytes, *, is_awaited: bool = False) -> None:
-        payload = ANSWERS.pack(index, FRONT, is_awaited) + answers
-        raft.driver.on_data([unpack(pack(Process.APPLY, Kind.ANSWERS, 0, payload))])
+        payload = DEFERRED_REPLIES.pack(index, FRONT, is_awaited) + answers
+        raft.driver.on_data([unpack_frame(pack_frame(Process.APPLY, Kind.DEFERRED_REPLIES, 0, payload))])
 
     def ask(index: int) -> tuple[list[bytes], list[bytes]]:
-        raft.driver.on_data([unpack(pack(Process.APPLY, Kind.KEPT_ASK, 0, KEPT.pack(index)))])
-        kept, answered = (raft.links.take(Process.APPLY, kind) for kind in (Kind.KEPT, Kind.ANSWERED))
+        raft.driver.on_data([unpack_frame(pack_frame(Process.APPLY, Kind.SYNC_QUERY, 0, SYNCED.pack(index)))])
+        kept, answered = (raft.links.take(Process.APPLY, kind) for kind in (Kind.SYNCED, Kind.SYNCED_AND_REPLIED))
         return [data[HEADER_BYTES:] for data in kept], [data[HEADER_BYTES:] for data in answered]
 
     lend(last, b"too late")
@@ -176,14 +176,14 @@ def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wan
         lend(last + 1, b"said")
     assert [data[HEADER_BYTES:] for data in raft.links.take(FRONT, Kind.REPLIES)] == [b"said"]
     assert not raft.driver.awaits_answers
-    assert ask(last + 1) == ([], [KEPT.pack(last + 1)])
+    assert ask(last + 1) == ([], [SYNCED.pack(last + 1)])
 
     raft.propose(proposal(first=3))
     lend(last + 2, b"said", is_awaited=True)
-    assert len(raft.links.take(Process.APPLY, Kind.ANSWERED)) == 1
+    assert len(raft.links.take(Process.APPLY, Kind.SYNCED_AND_REPLIED)) == 1
 
     raft.propose(proposal(first=4))
-    assert ask(last + 3) == ([KEPT.pack(last + 3)], [])
+    assert ask(last + 3) == ([SYNCED.pack(last + 3)], [])
     lend(last + 3, b"too late")
     assert len(raft.links.take(FRONT, Kind.REPLIES)) == 1
     raft.stop()

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import errors
-from kvorum.node.links.frames import HEADER_BYTES, LEADING, Kind, Process, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, LEADER_CONFIRMED, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import Role
@@ -97,7 +97,7 @@ def test_a_sole_voter_gives_its_grant_back_before_another_member_can_vote(tmp_pa
     alone.entries()
     change = MemberChange(ID=D, peerURLs=[url(D)])
     record = pack_record(Op.MEMBER_ADD, change.SerializeToString())
-    alone.propose(unpack(pack(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
+    alone.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
     assert alone.entries() == []
     assert not alone.leadership()[-1][3]
     alone.tell(Kind.GRANT_RETURNED, b"")
@@ -116,7 +116,7 @@ def test_a_change_that_every_member_refuses_gives_the_grant_again(tmp_path: Path
     child = child_context(tmp_path, Role.RAFT, "--strict-reconfig-check=false")
     alone = RaftUnderTest(child, SimulatedDisk(), member=A, members=(A,)).start()
     record = pack_record(Op.MEMBER_UPDATE, Member(ID=D, peerURLs=[url(D)]).SerializeToString())
-    alone.propose(unpack(pack(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
+    alone.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
     alone.tell(Kind.GRANT_RETURNED, b"")
     _, _, catch_up_to, solo = alone.leadership()[-1]
     assert solo and catch_up_to == alone.entries()[-1][0], "what others may have answered for is executed first"
@@ -132,17 +132,17 @@ def test_a_sole_voter_has_no_grant_while_somebody_learns_from_it(tmp_path: Path)
 
     def change(sequence: int, op: Op) -> None:
         batch = pack_batch(FRONT, A, INCARNATION, sequence, [pack_record(op, learner)])
-        alone.propose(unpack(pack(FRONT, Kind.CHANGES, 0, batch)))
+        alone.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, batch)))
 
     change(1, Op.MEMBER_ADD)
     alone.tell(Kind.GRANT_RETURNED, b"")
     assert alone.entries()[-1][2] == EntryType.CONF_CHANGE
     assert not alone.leadership()[-1][3]
-    alone.links.take(Process.APPLY, Kind.LEADING)
+    alone.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
     alone.driver.tick()
     assert alone.leadership() == []
-    (leading,) = alone.links.take(Process.APPLY, Kind.LEADING)
-    assert LEADING.unpack_from(leading, HEADER_BYTES)[1] < inf, "its leadership is confirmed again and again"
+    (leading,) = alone.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
+    assert LEADER_CONFIRMED.unpack_from(leading, HEADER_BYTES)[1] < inf, "its leadership is confirmed again and again"
     change(2, Op.MEMBER_REMOVE)
     assert alone.entries()[-1][2] == EntryType.CONF_CHANGE
     assert alone.leadership()[-1][3]
@@ -243,7 +243,9 @@ def test_no_grant_is_given_between_changes_asked_for_at_once(tmp_path: Path) -> 
     for sequence, port in enumerate((1, 2)):
         change = MemberChange(ID=A, peerURLs=[f"http://127.0.0.1:{port}"])
         record = pack_record(Op.MEMBER_UPDATE, change.SerializeToString())
-        alone.propose(unpack(pack(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, sequence, [record]))))
+        alone.propose(
+            unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, sequence, [record])))
+        )
     alone.entries()
     assert [solo for *_, solo in alone.leadership()] == [False]
     alone.tell(Kind.GRANT_RETURNED, b"")

@@ -8,14 +8,14 @@ from kvorum import errors
 from kvorum.node.links.frames import (
     FORWARD,
     HEADER_BYTES,
-    LEADING,
-    READ_ASK,
+    LEADER_CONFIRMED,
     READ_INDEX,
+    READ_INDEX_REQUEST,
     Frame,
     Kind,
     Process,
-    pack,
-    unpack,
+    pack_frame,
+    unpack_frame,
 )
 from kvorum.node.links.requests import NEVER_PROPOSED, REPLY, Op, pack_batch, pack_record
 from kvorum.node.membership import Membership
@@ -192,7 +192,7 @@ def test_a_read_index_is_answered_on_every_member_after_a_quorum_confirmed_the_l
     group.elect(A).propose(proposal())
     group.settle()
     asking = group[member]
-    asking.tell(Kind.READ_ASK, READ_ASK.pack(5))
+    asking.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
     assert not asking.links.take(Process.APPLY, Kind.READ_INDEX)
     group.settle()
     (answer,) = asking.links.take(Process.APPLY, Kind.READ_INDEX)
@@ -202,7 +202,7 @@ def test_a_read_index_is_answered_on_every_member_after_a_quorum_confirmed_the_l
 def test_a_leader_cut_off_answers_no_read(group: Group) -> None:
     leader = group.elect(A)
     group.network.cut = {A}
-    leader.tell(Kind.READ_ASK, READ_ASK.pack(5))
+    leader.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
     group.tick(30)
     assert not leader.links.take(Process.APPLY, Kind.READ_INDEX)
     assert leader.driver.state()["leader"] == 0, "and it stepped down, for want of a quorum"
@@ -211,14 +211,14 @@ def test_a_leader_cut_off_answers_no_read(group: Group) -> None:
 def test_leadership_holds_for_less_than_an_election_timeout_after_a_quorum_was_asked(group: Group) -> None:
     leader = group.elect(A)
     group.tick()
-    (told,) = leader.links.take(Process.APPLY, Kind.LEADING)
-    term, until = LEADING.unpack_from(told, HEADER_BYTES)
+    (told,) = leader.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
+    term, until = LEADER_CONFIRMED.unpack_from(told, HEADER_BYTES)
     assert term == leader.driver.state()["term"]
     assert until == pytest.approx(group.clock.now_s + 0.8)
     group.network.cut = {A}
     group.tick(3)
-    assert not leader.links.take(Process.APPLY, Kind.LEADING)
-    assert not group[B].links.take(Process.APPLY, Kind.LEADING)
+    assert not leader.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
+    assert not group[B].links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
 
 
 def test_a_leader_whose_apply_stands_still_hands_leadership_on(group: Group) -> None:
@@ -258,7 +258,7 @@ ANSWERS = REPLY.pack(1, 7, 0) + b"answers"
 
 
 def forwards(member: int, payload: bytes) -> Frame:
-    return unpack(pack(FRONT, Kind.FORWARDS, 0, FORWARD.pack(member, INCARNATION, FRONT) + payload))
+    return unpack_frame(pack_frame(FRONT, Kind.FORWARDS, 0, FORWARD.pack(member, INCARNATION, FRONT) + payload))
 
 
 def test_questions_to_the_leader_s_apply_and_their_answers_travel_between_the_members(group: Group) -> None:
@@ -268,12 +268,12 @@ def test_questions_to_the_leader_s_apply_and_their_answers_travel_between_the_me
     (asked,) = group[A].links.take(Process.APPLY, Kind.FORWARDS)
     assert asked[HEADER_BYTES:] == FORWARD.pack(B, INCARNATION, FRONT) + b"questions"
     answer = FORWARD.pack(B, INCARNATION, FRONT) + ANSWERS
-    group[A].propose(unpack(pack(Process.APPLY, Kind.FORWARD_REPLIES, 0, answer)))
+    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, answer)))
     group.settle()
     (answered,) = group[B].links.take(FRONT, Kind.REPLIES)
     assert answered[HEADER_BYTES:] == ANSWERS
     of_another_generation = FORWARD.pack(B, INCARNATION + 1, FRONT) + ANSWERS
-    group[A].propose(unpack(pack(Process.APPLY, Kind.FORWARD_REPLIES, 0, of_another_generation)))
+    group[A].propose(unpack_frame(pack_frame(Process.APPLY, Kind.FORWARD_REPLIES, 0, of_another_generation)))
     group.settle()
     assert not group[B].links.take(FRONT, Kind.REPLIES)
 
@@ -477,7 +477,7 @@ def test_where_nobody_has_room_for_the_log_the_leader_stays(group: Group) -> Non
     taken = fill_log(leader, group)
     group.tick(50)
     assert group.leader() == A
-    leader.tell(Kind.READ_ASK, READ_ASK.pack(5))
+    leader.tell(Kind.READ_INDEX_REQUEST, READ_INDEX_REQUEST.pack(5))
     group.settle()
     ((number, index),) = (
         READ_INDEX.unpack_from(sent, HEADER_BYTES) for sent in leader.links.take(Process.APPLY, Kind.READ_INDEX)

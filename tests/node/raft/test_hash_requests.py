@@ -43,7 +43,7 @@ class Pair:
         return questions
 
     def answer(self, sequence: int, code: int, body: bytes) -> None:
-        if not self.apply.outlet(Process.RAFT, Kind.REPLIES).open():
+        if not self.apply.outlet(Process.RAFT, Kind.REPLIES).has_credit():
             wait_for(self.apply.control_fds)
             assert self.apply.receive_control() == []  # credit is taken in, not returned
         self.apply.send(Process.RAFT, Kind.REPLIES, REPLY.pack(sequence, len(body), code) + body)

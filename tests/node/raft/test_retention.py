@@ -115,7 +115,7 @@ def test_log_is_not_compacted_past_a_checkpoint_that_is_being_created(tmp_path):
         write_segments(group, 6)
         group.network.cut = set()
         group.tick(5)
-        assert leader.links.take(Process.APPLY, Kind.CHECKPOINT_ASK)
+        assert leader.links.take(Process.APPLY, Kind.CHECKPOINT_REQUEST)
         index = leader.wal.last_index
         write_segments(group, 3)
         members = founded(*MEMBERS).state().SerializeToString()

@@ -12,7 +12,7 @@ from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService, WatchStream
 from kvorum.node.links.events import RevisionChanges
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.link import Inlet, Outlet
 from kvorum.node.watch.registry import Registry
 from kvorum.pb.rpc_pb2 import (
@@ -43,7 +43,7 @@ class Link:
         self.grant()
 
     def grant(self) -> None:
-        if self.granting and (total := self.inlet.grant()) is not None:
+        if self.granting and (total := self.inlet.next_grant()) is not None:
             self.outlet.grant(total)
 
     def send(self, payload: bytes) -> None:
@@ -213,7 +213,7 @@ class World:
         self.fronts = [FrontSide(self, Process.FRONT + i, window_bytes, max_request_bytes) for i in range(fronts)]
         for front in self.fronts:
             link = front.deliveries_link
-            self.registry.add_front(front.number, link.outlet.open, link.send)
+            self.registry.add_front(front.number, link.outlet.has_credit, link.send)
         self.pending: list[RevisionChanges] = []
         self.busy = False
 
@@ -236,11 +236,13 @@ class World:
     # turns
 
     def step_apply(self, with_prev: bool = True) -> None:
-        while self.asks and len(self.feed._asks) < 2:
-            self.feed.on_ask(self.asks.popleft(), 0)
+        while self.asks and len(self.feed._requests) < 2:
+            self.feed.on_request(self.asks.popleft(), 0)
         revisions, self.pending = self.pending, []
         self.feed.on_revisions(revisions, with_prev)
-        payload = self.feed.take(self.events_link.outlet.open(), self.store.revision, self.store.compacted)
+        payload = self.feed.take_payload(
+            self.events_link.outlet.has_credit(), self.store.revision, self.store.compacted
+        )
         if payload is not None:
             self.events_link.send(payload)
 
@@ -251,14 +253,14 @@ class World:
         for front in self.fronts:
             while front.watches_sent:
                 self.registry.on_watches(front.number, front.watches_sent.popleft(), 0)
-        self.busy = self.registry.turn(self.clock.now)
+        self.busy = self.registry.run_once(self.clock.now)
 
     def step_front(self, number: int = 0, frames: int = 1000) -> None:
         front = self.fronts[number]
         link = front.deliveries_link
         while link.frames and frames:
             payload = link.receive()
-            data = pack(Process.WATCH, Kind.DELIVERIES, 0, payload)
+            data = pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload)
             assert len(data) == HEADER_BYTES + len(payload)
             front.deliveries.on_deliveries(data, is_alone=True)
             frames -= 1
@@ -278,7 +280,7 @@ class World:
     def _moving(self) -> bool:
         return bool(
             self.pending
-            or ((self.asks or self.feed._asks) and self.events_link.outlet.open())
+            or ((self.asks or self.feed._requests) and self.events_link.outlet.has_credit())
             or self.busy
             or self.events_link.frames
             or any(front.deliveries_link.frames or front.soon or front.watches_sent for front in self.fronts)

@@ -13,16 +13,24 @@ from kvorum.node.links.events import (
     Marker,
     MarkerRequest,
     Revision,
-    decode,
-    decode_ask,
-    encode_ask,
+    decode_items,
+    decode_request,
     encode_gap,
     encode_history,
     encode_marker,
+    encode_request,
     encode_revision,
 )
-from kvorum.node.links.watches import ASK, ITEM, Create, decode_watches, encode_cancel, encode_create, encode_events
-from kvorum.node.watch.watcher import event_field
+from kvorum.node.links.watches import (
+    ITEM,
+    MARKER_REQUEST,
+    Create,
+    decode_watches,
+    encode_cancel,
+    encode_create,
+    encode_events,
+)
+from kvorum.node.watch.watcher import encode_event_field
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import WatchResponse
 from kvorum.pb.varint import varint
@@ -62,7 +70,7 @@ def test_events(
     )
     kept = some if with_prev else without_prev(some)
     kept_past = [(revision, items if with_prev else without_prev(items)) for revision, items in past]
-    first, marker, gap, history, refused, last = decode(data, len(before))
+    first, marker, gap, history, refused, last = decode_items(data, len(before))
     assert isinstance(first, Revision) and first[:3] == (one, with_prev, kept)
     assert isinstance(last, Revision) and last[:3] == (two, with_prev, kept[:1])
     assert marker == Marker(one, two, -1)
@@ -87,7 +95,7 @@ def test_events(
     )
 )
 def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
-    assert decode_ask(b"..." + encode_ask(ask), 3) == ask
+    assert decode_request(b"..." + encode_request(ask), 3) == ask
 
 
 @settings(max_examples=rounds(100), deadline=None)
@@ -102,7 +110,7 @@ def test_asks(ask: MarkerRequest | HistoryRequest) -> None:
 )
 def test_watches(items: list[Create | int | None]) -> None:
     data = b"".join(
-        ASK if item is None else encode_create(item) if isinstance(item, Create) else encode_cancel(item)
+        MARKER_REQUEST if item is None else encode_create(item) if isinstance(item, Create) else encode_cancel(item)
         for item in items
     )
     assert list(decode_watches(b"ab" + data, 2)) == items
@@ -135,4 +143,4 @@ def test_event_fields_are_what_protobuf_writes(
     if with_prev and prev is not None:
         event.prev_kv.CopyFrom(prev)
     change = (is_delete, b"k", kv.SerializeToString(), None if prev is None else prev.SerializeToString())
-    assert event_field(change, with_prev) == WatchResponse(events=[event]).SerializeToString()
+    assert encode_event_field(change, with_prev) == WatchResponse(events=[event]).SerializeToString()

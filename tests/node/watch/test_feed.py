@@ -5,7 +5,16 @@ import pytest
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.event_feed import EventFeed
-from kvorum.node.links.events import Gap, History, HistoryRequest, Marker, MarkerRequest, Revision, decode, encode_ask
+from kvorum.node.links.events import (
+    Gap,
+    History,
+    HistoryRequest,
+    Marker,
+    MarkerRequest,
+    Revision,
+    decode_items,
+    encode_request,
+)
 from tests.node.watch.store import Store
 
 
@@ -22,7 +31,7 @@ def feed(store: Store) -> EventFeed:
 def items(payload: bytes | None) -> list[object]:
     """The items, events reduced to (revision, previous values sent)."""
     found: list[object] = []
-    for item in decode(payload) if payload is not None else ():
+    for item in decode_items(payload) if payload is not None else ():
         if isinstance(item, Revision):
             found.append((item.revision, [change[3] is not None for change in item.changes]))
         else:
@@ -31,7 +40,7 @@ def items(payload: bytes | None) -> list[object]:
 
 
 def take(feed: EventFeed, store: Store, is_open: bool = True) -> list[object]:
-    return items(feed.take(is_open, store.revision, store.compacted))
+    return items(feed.take_payload(is_open, store.revision, store.compacted))
 
 
 def put(feed: EventFeed, store: Store, with_prev: bool = True) -> None:
@@ -39,12 +48,12 @@ def put(feed: EventFeed, store: Store, with_prev: bool = True) -> None:
 
 
 def ask_marker(feed: EventFeed, number: int, events: bool = True, prev: bool = False) -> None:
-    feed.on_ask(encode_ask(MarkerRequest(number, events, prev)), 0)
+    feed.on_request(encode_request(MarkerRequest(number, events, prev)), 0)
 
 
 def test_nobody_asked_nothing_is_sent(feed: EventFeed, store: Store) -> None:
     put(feed, store)
-    assert feed.take(True, store.revision, store.compacted) is None
+    assert feed.take_payload(True, store.revision, store.compacted) is None
     assert not feed.wants_events and feed.pending_bytes == 0
 
 
@@ -97,7 +106,7 @@ def test_without_credit_events_become_a_gap_and_asks_wait(feed: EventFeed, store
     assert feed.pending_bytes == 0, "nothing is encoded while there is no credit"
     ask_marker(feed, 2)
     assert take(feed, store, is_open=False) == []
-    assert not feed.asked, "there is nothing to do before credit comes"
+    assert not feed.has_request, "there is nothing to do before credit comes"
     put(feed, store)
     assert take(feed, store) == [Gap(1, 4), Marker(2, 4, -1)]
     put(feed, store)
@@ -126,12 +135,12 @@ def test_what_was_executed_unseen_is_a_gap(feed: EventFeed, store: Store) -> Non
 def test_one_slice_of_history_is_read_at_a_time(feed: EventFeed, store: Store) -> None:
     for _ in range(5):
         put(feed, store)
-    feed.on_ask(encode_ask(HistoryRequest(1, 3, 1 << 20, 2, False, None)), 0)
+    feed.on_request(encode_request(HistoryRequest(1, 3, 1 << 20, 2, False, None)), 0)
     ask_marker(feed, 2)
     (history,) = take(feed, store)
     assert isinstance(history, History)
     assert (history.start, history.end, [revision for revision, _ in history.revisions]) == (3, 4, [3, 4])
-    assert feed.asked and store.reads == 1
+    assert feed.has_request and store.reads == 1
     assert take(feed, store) == [Marker(2, 6, -1)]
 
 
@@ -149,7 +158,7 @@ def test_history_is_asked_for_ranges(
     feed: EventFeed, store: Store, ranges: tuple[tuple[bytes, bytes], ...] | None, wanted: list[bytes]
 ) -> None:
     store.txn([(key, b"v") for key in (b"a", b"aa", b"b", b"c")])
-    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1 << 20, 10, True, ranges)), 0)
+    feed.on_request(encode_request(HistoryRequest(1, 2, 1 << 20, 10, True, ranges)), 0)
     (history,) = take(feed, store)
     assert isinstance(history, History)
     assert [change[1] for _, changes in history.revisions for change in changes] == wanted
@@ -159,9 +168,9 @@ def test_compacted_history_is_refused(feed: EventFeed, store: Store) -> None:
     put(feed, store)
     put(feed, store)
     store.compacted = 3
-    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1 << 20, 10, False, None)), 0)
+    feed.on_request(encode_request(HistoryRequest(1, 2, 1 << 20, 10, False, None)), 0)
     (history,) = take(feed, store)
-    assert isinstance(history, History) and history.refused
+    assert isinstance(history, History) and history.is_compacted
     assert (history.compacted, history.revisions) == (3, [])
 
 
@@ -170,7 +179,7 @@ def test_another_error_is_not_hidden(store: Store) -> None:
         raise ApiError(errors.CORRUPT)
 
     feed = EventFeed(history)  # type: ignore[arg-type]  # it never returns
-    feed.on_ask(encode_ask(HistoryRequest(1, 2, 1, 1, False, None)), 0)
+    feed.on_request(encode_request(HistoryRequest(1, 2, 1, 1, False, None)), 0)
     with pytest.raises(ApiError, match="corrupt"):
         take(feed, store)
 

@@ -12,8 +12,8 @@ from typing import Any, cast
 import orjson
 import pytest
 
-from kvorum.node.links.events import MarkerRequest, decode_ask, encode_marker, encode_revision
-from kvorum.node.links.frames import HEADER_BYTES, STATE_ASK, Frame, Kind, Process
+from kvorum.node.links.events import MarkerRequest, decode_request, encode_marker, encode_revision
+from kvorum.node.links.frames import HEADER_BYTES, STATE_REQUEST, Frame, Kind, Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.links.watches import Create, WatchDelivery, encode_create
 from kvorum.node.processes.child import ChildContext
@@ -37,7 +37,7 @@ class Member:
         child = SimpleNamespace(run_dir=run_dir, config=SimpleNamespace(front_workers=1), lifeline=self.lifeline)
         self.thread = threading.Thread(target=self._run, args=(cast(ChildContext, child),))
         self.thread.start()
-        self.front.open(Process.WATCH, Kind.DELIVERIES)
+        self.front.open_inlet(Process.WATCH, Kind.DELIVERIES)
 
     def _run(self, child: ChildContext) -> None:
         try:
@@ -87,23 +87,23 @@ def test_an_event_passes_through(member: Member) -> None:
     assert supervisor.recv(64)[:1] in (b"r", b".")
     member.front.send(Process.WATCH, Kind.WATCHES, encode_create(Create(1, b"k", b"", 0, 0)))
     (frame,) = wait(member.apply.receive_control)
-    assert frame.kind == Kind.WATCH_ASK
-    ask = decode_ask(frame.data, HEADER_BYTES)
+    assert frame.kind == Kind.WATCH_REQUEST
+    ask = decode_request(frame.data, HEADER_BYTES)
     assert isinstance(ask, MarkerRequest)
-    assert member.apply.outlet(Process.WATCH, Kind.EVENTS).open(), "watch gives credit before it asks"
-    member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(ask.ask, 5, -1))
-    assert items(wait(member.front.receive)) == [WatchDelivery.ANSWERED]
+    assert member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit(), "watch gives credit before it asks"
+    member.apply.send(Process.WATCH, Kind.EVENTS, encode_marker(ask.request_id, 5, -1))
+    assert items(wait(member.front.receive)) == [WatchDelivery.COMPLETED]
     change = (False, b"k", b"\x0a\x01k", None)
     member.apply.send(Process.WATCH, Kind.EVENTS, encode_revision(6, [change], False))
     frames = wait(member.front.receive)
     assert items(frames) == [WatchDelivery.EVENTS]
     assert b"\x5a\x05\x12\x03\x0a\x01k" in frames[0].data
 
-    member.front.send_control(Process.WATCH, Kind.STATE_ASK, STATE_ASK.pack(77))
+    member.front.send_control(Process.WATCH, Kind.STATE_REQUEST, STATE_REQUEST.pack(77))
     (state,) = wait(member.front.receive_control)
     assert state.kind == Kind.STATE
-    assert STATE_ASK.unpack_from(state.data, HEADER_BYTES) == (77,)
-    figures = orjson.loads(state.data[HEADER_BYTES + STATE_ASK.size :])
+    assert STATE_REQUEST.unpack_from(state.data, HEADER_BYTES) == (77,)
+    figures = orjson.loads(state.data[HEADER_BYTES + STATE_REQUEST.size :])
     assert (figures["revision"], figures["registrations"], figures["pending_bytes"]) == (6, 1, 0)
     assert figures["metrics"] == {
         "etcd_debugging_mvcc_slow_watcher_total": 0,
@@ -120,7 +120,7 @@ def test_it_stops_when_told(member: Member) -> None:
 
 def test_what_must_not_be_ends_the_process(member: Member) -> None:
     wait_open = time.monotonic() + DEADLINE_S
-    while not member.apply.outlet(Process.WATCH, Kind.EVENTS).open():
+    while not member.apply.outlet(Process.WATCH, Kind.EVENTS).has_credit():
         member.apply.receive_control()
         assert time.monotonic() < wait_open
     member.apply.send(Process.WATCH, Kind.EVENTS, encode_revision(9, [(False, b"k", b"", None)], False))

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvorum.node.links.events import HistoryRequest, MarkerRequest, decode_ask
+from kvorum.node.links.events import HistoryRequest, MarkerRequest, decode_request
 from kvorum.node.watch import catchup
 from kvorum.node.watch.outbox import FRAME_BYTES
 from kvorum.node.watch.registry import LINGER_S, MAX_RANGES
@@ -13,7 +13,7 @@ from tests.node.watch.assembly import Client, World
 
 
 def asks(world: World) -> list[MarkerRequest | HistoryRequest]:
-    return [decode_ask(ask) for ask in world.asks]
+    return [decode_request(ask) for ask in world.asks]
 
 
 def step(world: World) -> None:
@@ -161,7 +161,7 @@ def test_live_watchers_do_not_wait_for_those_who_catch_up() -> None:
     live.take()
     late.create(start_revision=2)
     turns = 0
-    while not world.registry.behind or turns < 5:
+    while not world.registry.unsynced_count or turns < 5:
         step(world)
         turns += 1
         assert turns < 20
@@ -171,7 +171,7 @@ def test_live_watchers_do_not_wait_for_those_who_catch_up() -> None:
         world.step_watch()
         world.step_front()
         assert events_of(live) == [at]
-        assert world.registry.behind
+        assert world.registry.unsynced_count
     world.run()
     assert events_of(late) == list(range(2, 20_002))
 
@@ -190,7 +190,7 @@ def test_nobody_can_hold_the_scan_down() -> None:
         step(world)
         restless.take()
     assert events_of(steady) == list(range(6000, 10_002))
-    assert world.registry.behind
+    assert world.registry.unsynced_count
 
 
 def test_a_slice_with_too_many_matches_is_cut_and_taken_up_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,10 +231,10 @@ def test_X16_events_for_a_front_that_gives_no_credit_are_not_queued() -> None:
         world.step_front(1)
         assert world.registry.pending_bytes < FRAME_BYTES + 30_000
     assert link.outlet.position - link.inlet.position < (1 << 20) + FRAME_BYTES
-    assert world.registry.behind == 2
+    assert world.registry.unsynced_count == 2
     link.granting = True
     world.run()
-    assert world.registry.behind == 0
+    assert world.registry.unsynced_count == 0
     for client in (slow, quick):
         assert [event.kv.mod_revision for reply in client.take() if reply.watch_id for event in reply.events] == wanted
 
@@ -251,7 +251,7 @@ def test_progress_is_not_promised_while_a_front_has_no_credit() -> None:
         world.put(value=b"v" * 100)
         world.step_apply()
         world.step_watch()
-    assert world.registry.behind == 1
+    assert world.registry.unsynced_count == 1
     client.progress()
     world.step_front()
     world.run()
@@ -299,7 +299,7 @@ def test_a_cancel_that_crosses_the_end_by_compaction_is_harmless() -> None:
 def places(world: World) -> dict[bytes, Phase]:
     """Where the watchers of the only front stand, by the key they watch."""
     (front,) = world.registry._fronts.values()
-    return {watcher.key_range[0]: watcher.place for watcher in front.watchers.values()}
+    return {watcher.key_range[0]: watcher.phase for watcher in front.watchers.values()}
 
 
 def asked(world: World, client: Client) -> None:
@@ -383,4 +383,4 @@ def test_a_watcher_may_be_canceled_wherever_it_stands(bring: Callable[[World, Cl
     world.put(b"keeper")
     world.run()
     assert len(events_of(keeper)) == 1
-    assert world.registry.behind == 0
+    assert world.registry.unsynced_count == 0

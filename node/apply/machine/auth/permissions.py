@@ -19,8 +19,8 @@ class Intervals:
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
         """Ranges follow the API: an empty end means one key, a single zero byte means unbounded."""
         bounds: list[bytes] = []  # sorted, alternating start and end; an unbounded last range has no end
-        given = [(start, None if end == FROM_KEY else end or start + b"\0") for start, end in ranges]
-        for start, end in sorted(given, key=lambda one: one[0]):
+        intervals = [(start, None if end == FROM_KEY else end or start + b"\0") for start, end in ranges]
+        for start, end in sorted(intervals, key=lambda interval: interval[0]):
             if end is not None and end <= start:
                 continue  # older etcd releases accepted such ranges
             if bounds and start <= bounds[-1]:
@@ -38,19 +38,19 @@ class Intervals:
         """Returns a C-level function that counts the bounds before a key: odd if the key is covered."""
         return partial(bisect_right, self._bounds)
 
-    def hold(self, start: bytes, end: bytes) -> bool:
+    def covers(self, start: bytes, end: bytes) -> bool:
         """Whether the whole range is covered."""
-        at = bisect_right(self._bounds, start)
-        if not at & 1:
+        index = bisect_right(self._bounds, start)
+        if not index & 1:
             return False
-        return at == len(self._bounds) or (end != FROM_KEY and end <= self._bounds[at])
+        return index == len(self._bounds) or (end != FROM_KEY and end <= self._bounds[index])
 
-    def hold_all(self, keys: Collection[bytes]) -> bool:
+    def covers_all(self, keys: Collection[bytes]) -> bool:
         """Whether all keys are covered. Usually one range contains the first and last key (50 us for 1000 keys, against
         500 us to check each), or an arbitrary key is already outside."""
-        if not all(self.hold(key, b"") for key in islice(keys, 1)):
+        if not all(self.covers(key, b"") for key in islice(keys, 1)):
             return False
-        return not keys or self.hold(min(keys), max(keys) + b"\0") or all(self.hold(key, b"") for key in keys)
+        return not keys or self.covers(min(keys), max(keys) + b"\0") or all(self.covers(key, b"") for key in keys)
 
 
 EVERYTHING = Intervals([(b"", FROM_KEY)])
@@ -60,29 +60,27 @@ NOTHING = Intervals([])
 class Permissions:
     """One user's permissions at one auth revision."""
 
-    __slots__ = ("for_get", "for_put", "is_ahead", "is_root", "read", "write")
+    __slots__ = ("has_future_revision", "is_root", "read", "read_parity", "write", "write_parity")
 
-    def __init__(self, is_root: bool, permissions: Iterable[Permission], *, is_ahead: bool = False) -> None:
+    def __init__(self, is_root: bool, permissions: Iterable[Permission], *, has_future_revision: bool = False) -> None:
         # etcd up to 3.5 accepted permissions with an empty key; they grant nothing (X27)
         granted = [permission for permission in permissions if permission.key]
         self.is_root = is_root
         """The root role has full access (A37, A38)."""
-        self.is_ahead = is_ahead
+        self.has_future_revision = has_future_revision
         """The caller presented a future auth revision, which is valid only for writes (A14)."""
         self.read = self.write = EVERYTHING
         """The readable and the writable key ranges."""
         if not is_root:
             self.read = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.WRITE)
             self.write = Intervals((p.key, p.range_end) for p in granted if p.permType != Permission.READ)
-        self.for_get = (NOTHING if is_ahead else self.read).bounds_before
+        self.read_parity = (NOTHING if has_future_revision else self.read).bounds_before
         """Returns an odd number if the key is readable without further checks."""
-        self.for_put = self.write.bounds_before
+        self.write_parity = self.write.bounds_before
         """Returns an odd number if the key is writable."""
 
     def may_read(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Whether the whole range is readable."""
-        return self.read.hold(key, range_end)
+        return self.read.covers(key, range_end)
 
     def may_write(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Whether the whole range is writable."""
-        return self.write.hold(key, range_end)
+        return self.write.covers(key, range_end)

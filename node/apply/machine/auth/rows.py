@@ -10,12 +10,12 @@ TABLE: Final = b"u"
 STATE: Final = TABLE + b"e"
 USERS: Final = TABLE + b"u"
 ROLES: Final = TABLE + b"r"
-"""Rows: STATE -> STATE_ROW; USERS + name -> SINCE, then the message User; ROLES + name -> the message Role."""
+"""Rows: STATE -> STATE_ROW; USERS + name -> VALID_SINCE, then the message User; ROLES + name -> the message Role."""
 
 STATE_ROW: Final = Struct(">QQ?")
 """The auth revision, the revision from which tokens are valid, and whether authentication is enabled."""
 
-SINCE: Final = Struct(">Q")
+VALID_SINCE: Final = Struct(">Q")
 """The auth revision from which the user's tokens are valid."""
 
 Row = tuple[bytes, bytes]
@@ -32,7 +32,7 @@ def to_backend(rows: Iterable[Row]) -> dict[bytes, list[Row]]:
             revision, _, enabled = STATE_ROW.unpack(value)
             buckets[b"auth"] = [(ENABLED, bytes((enabled,))), (REVISION, revision.to_bytes(8, "big"))]
         elif key.startswith(USERS):
-            buckets[b"authUsers"].append((key[len(USERS) :], value[SINCE.size :]))
+            buckets[b"authUsers"].append((key[len(USERS) :], value[VALID_SINCE.size :]))
         else:
             buckets[b"authRoles"].append((key[len(ROLES) :], value))
     return buckets
@@ -46,4 +46,4 @@ def from_backend(auth: Iterable[Row], users: Iterable[Row], roles: Iterable[Row]
     for name, role in roles:
         yield ROLES + name, role
     for name, user in users:
-        yield USERS + name, SINCE.pack(revision) + user
+        yield USERS + name, VALID_SINCE.pack(revision) + user

@@ -29,24 +29,24 @@ class SimpleTokens:
     def __len__(self) -> int:
         return len(self._tokens)
 
-    def add(self, text: str, who: bytes, now: float) -> None:
-        """Registers a login. `find` returns `who`; `now` must be monotonic."""
-        self._tokens.pop(text, None)
-        self._tokens[text] = who, now + self._ttl_s
-        self._end_old(now)
+    def add(self, token: str, user: bytes, now: float) -> None:
+        """Registers a login. `find` returns `user`; `now` must be monotonic."""
+        self._tokens.pop(token, None)
+        self._tokens[token] = user, now + self._ttl_s
+        self._evict_expired(now)
         if len(self._tokens) > MAX_TOKENS:
             self._tokens.popitem(last=False)
 
-    def find(self, text: str, now: float) -> bytes | None:
+    def find(self, token: str, now: float) -> bytes | None:
         """Returns the token's user and refreshes its TTL; None if it is unknown or expired."""
-        self._end_old(now)
-        found = self._tokens.pop(text, None)
-        if found is None:
+        self._evict_expired(now)
+        entry = self._tokens.pop(token, None)
+        if entry is None:
             return None
-        self._tokens[text] = found[0], now + self._ttl_s
-        return found[0]
+        self._tokens[token] = entry[0], now + self._ttl_s
+        return entry[0]
 
-    def _end_old(self, now: float) -> None:
+    def _evict_expired(self, now: float) -> None:
         while self._tokens:
             oldest = next(iter(self._tokens))
             if self._tokens[oldest][1] > now:

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions
-from kvorum.node.apply.machine.auth.rows import ROLES, SINCE, STATE, STATE_ROW, USERS
+from kvorum.node.apply.machine.auth.rows import ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
 from kvorum.pb.operator_pb2 import Users
@@ -60,14 +60,14 @@ class AuthStore:
 
     def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         self.enabled = False
-        self.takes_any_range = False
+        self.allows_empty_ranges = False
         """Whether permissions may have an empty key range, as in etcd up to 3.5 (X27)."""
         self.revision = 1
-        self._since = 1  # earlier tokens are invalid
+        self._tokens_valid_since = 1  # earlier tokens are invalid
         self._users: dict[str, User] = {}
-        self._users_since: dict[str, int] = {}  # the same for each user
+        self._user_tokens_valid_since: dict[str, int] = {}  # the same for each user
         self._roles: dict[str, Role] = {}
-        self.rights = lru_cache(MAX_CACHED)(self._compute_permissions)
+        self.permissions_for = lru_cache(MAX_CACHED)(self._compute_permissions)
         """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
         Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
@@ -76,18 +76,18 @@ class AuthStore:
         """Of all rows, with an allowance for their objects in memory."""
         self._sizes: dict[bytes, int] = {}
         for key, value in rows:
-            self._count([(key, value)])
+            self._track_sizes([(key, value)])
             if key == STATE:
-                self.revision, self._since, self.enabled = STATE_ROW.unpack(value)
+                self.revision, self._tokens_valid_since, self.enabled = STATE_ROW.unpack(value)
             elif key.startswith(USERS):
-                user = User.FromString(value[SINCE.size :])
-                name = _text(user.name)
+                user = User.FromString(value[VALID_SINCE.size :])
+                name = _decode_name(user.name)
                 self._users[name] = user
-                (self._users_since[name],) = SINCE.unpack_from(value)
+                (self._user_tokens_valid_since[name],) = VALID_SINCE.unpack_from(value)
             else:
                 role = Role.FromString(value)
-                self._roles[_text(role.name)] = role
-        self._changes: dict[type[Message], Callable[..., list[Change]]] = {
+                self._roles[_decode_name(role.name)] = role
+        self._change_handlers: dict[type[Message], Callable[..., list[Change]]] = {
             AuthEnableRequest: self._enable,
             AuthDisableRequest: self._disable,
             AuthUserAddRequest: self._add_user,
@@ -103,16 +103,16 @@ class AuthStore:
 
     def close(self) -> None:
         """Breaks the reference cycles, because the apply process disables the garbage collector."""
-        del self.rights, self._changes
+        del self.permissions_for, self._change_handlers
 
     # queries
 
-    def _compute_permissions(self, asks: bytes) -> Permissions:
-        name = self.check_user(asks)
-        known, revision = USER.unpack_from(asks)
-        if known == AuthMethod.MEMBER:
+    def _compute_permissions(self, caller: bytes) -> Permissions:
+        name = self.check_user(caller)
+        method, revision = USER.unpack_from(caller)
+        if method == AuthMethod.MEMBER:
             return Permissions(True, ())
-        if known == AuthMethod.CLAIM and revision < self.revision:
+        if method == AuthMethod.CLAIM and revision < self.revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
         user = self._users.get(name)
         if user is None:
@@ -120,30 +120,30 @@ class AuthStore:
         roles = [self._roles[role] for role in user.roles if role in self._roles]
         permissions = (permission for role in roles for permission in role.keyPermission)
         return Permissions(
-            ROOT in user.roles, permissions, is_ahead=known == AuthMethod.CLAIM and revision > self.revision
+            ROOT in user.roles, permissions, has_future_revision=method == AuthMethod.CLAIM and revision > self.revision
         )
 
-    def check_user(self, asks: bytes) -> str:
+    def check_user(self, caller: bytes) -> str:
         """Returns the caller's name. Raises UserEmpty (A17), InvalidAuthToken (A16), or the token's own error."""
-        if not asks:
+        if not caller:
             raise ApiError(errors.USER_EMPTY)
-        known, revision = USER.unpack_from(asks)
-        name = asks[USER.size :].decode()
-        if known == AuthMethod.REFUSED:
+        method, revision = USER.unpack_from(caller)
+        name = caller[USER.size :].decode()
+        if method == AuthMethod.REJECTED:
             raise ApiError(Status(revision, name))
-        if known == AuthMethod.LOGIN and not self._is_good(name, revision):
+        if method == AuthMethod.LOGIN and not self._is_token_valid(name, revision):
             raise ApiError(errors.INVALID_AUTH_TOKEN)
         return name
 
-    def check_root(self, asks: bytes) -> None:
+    def check_root(self, caller: bytes) -> None:
         """Raises as `check_user`; UserNotFound; PermissionDenied for all but holders of the role root (A37)."""
-        name = self.check_user(asks)
-        if asks[0] != AuthMethod.MEMBER and ROOT not in self._user(name).roles:
+        name = self.check_user(caller)
+        if caller[0] != AuthMethod.MEMBER and ROOT not in self._require_user(name).roles:
             raise ApiError(errors.PERMISSION_DENIED)
 
-    def _is_good(self, name: str, revision: int) -> bool:
+    def _is_token_valid(self, name: str, revision: int) -> bool:
         """Whether a token issued to this user at that revision is still valid."""
-        return name in self._users and revision >= max(self._since, self._users_since[name])
+        return name in self._users and revision >= max(self._tokens_valid_since, self._user_tokens_valid_since[name])
 
     def password_hash(self, name: str) -> bytes:
         """The user's password hash; empty for an unknown user. Raises AuthNotEnabled, NO_PASSWORD."""
@@ -163,20 +163,19 @@ class AuthStore:
 
     def roles_of(self, name: str) -> AuthUserGetResponse:
         """Raises UserNotFound."""
-        return AuthUserGetResponse(roles=self._user(name).roles)
+        return AuthUserGetResponse(roles=self._require_user(name).roles)
 
-    def holds(self, name: str, role: str) -> bool:
-        """Whether the user exists and has the role."""
+    def has_role(self, name: str, role: str) -> bool:
         return name in self._users and role in self._users[name].roles
 
-    def permissions_of(self, role: str) -> AuthRoleGetResponse:
+    def role_permissions(self, role: str) -> AuthRoleGetResponse:
         """Raises RoleNotFound. The root role, once created, has one permission that covers all keys (A45)."""
-        found = self._role(role)
+        found = self._require_role(role)
         if role == ROOT:
             return AuthRoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
         return AuthRoleGetResponse(perm=found.keyPermission)
 
-    def names(self) -> AuthUserListResponse:
+    def user_names(self) -> AuthUserListResponse:
         """All users, sorted."""
         return AuthUserListResponse(users=sorted(self._users, key=str.encode))
 
@@ -188,12 +187,12 @@ class AuthStore:
 
     def execute(self, request: Message) -> list[Change]:
         """Applies a request and returns the changed rows. Raises ApiError."""
-        rows = self._changes[type(request)](request)
+        rows = self._change_handlers[type(request)](request)
         if rows:
-            self.rights.cache_clear()
-        return self._count(rows)
+            self.permissions_for.cache_clear()
+        return self._track_sizes(rows)
 
-    def _count(self, rows: list[Change]) -> list[Change]:
+    def _track_sizes(self, rows: list[Change]) -> list[Change]:
         for row, value in rows:
             self.size_bytes -= self._sizes.pop(row, 0)
             if value is not None:
@@ -213,21 +212,23 @@ class AuthStore:
             return []
         rows: dict[bytes, bytes | None] = {USERS + user.name: None for user in self._users.values()}
         rows.update((ROLES + role.name, None) for role in self._roles.values())
-        before, since = self._users, self._users_since
+        old_users, valid_since = self._users, self._user_tokens_valid_since
         if self.enabled and not source.enabled:
-            self._since = source.revision
+            self._tokens_valid_since = source.revision
         self.revision, self.enabled = source.revision, source.enabled
         # Copies: a part of a parsed message would keep all of it in memory.
-        self._users = {_text(user.name): User.FromString(user.SerializeToString()) for user in source.users}
-        self._roles = {_text(role.name): Role.FromString(role.SerializeToString()) for role in source.roles}
-        self._users_since = {
-            name: since[name] if name in before and before[name].password == user.password else self.revision
+        self._users = {_decode_name(user.name): User.FromString(user.SerializeToString()) for user in source.users}
+        self._roles = {_decode_name(role.name): Role.FromString(role.SerializeToString()) for role in source.roles}
+        self._user_tokens_valid_since = {
+            name: valid_since[name]
+            if name in old_users and old_users[name].password == user.password
+            else self.revision
             for name, user in self._users.items()
         }
         rows.update(map(self._user_row, self._users.values()))
         rows.update((ROLES + role.name, role.SerializeToString(deterministic=True)) for role in self._roles.values())
-        self.rights.cache_clear()
-        return self._count([*rows.items(), self._state()])
+        self.permissions_for.cache_clear()
+        return self._track_sizes([*rows.items(), self._state_row()])
 
     def _enable(self, _: AuthEnableRequest) -> list[Change]:
         if self.enabled:
@@ -238,14 +239,14 @@ class AuthStore:
         if ROOT not in root.roles:
             raise ApiError(errors.ROOT_ROLE_NOT_EXIST)
         self.enabled = True
-        return [self._state()]
+        return [self._state_row()]
 
     def _disable(self, _: AuthDisableRequest) -> list[Change]:
         if not self.enabled:
             return []
         self.enabled = False
-        self._since = self.revision + 1
-        return self._changed()
+        self._tokens_valid_since = self.revision + 1
+        return self._bump_revision()
 
     def _add_user(self, request: AuthUserAddRequest) -> list[Change]:
         if not request.name:
@@ -255,41 +256,41 @@ class AuthStore:
         user = User(name=request.name.encode(), options=request.options)
         user.options.SetInParent()
         if not request.options.no_password:
-            user.password = _hash(request.hashedPassword)
-        self._users_since[request.name] = self.revision + 1
+            user.password = _decode_password_hash(request.hashedPassword)
+        self._user_tokens_valid_since[request.name] = self.revision + 1
         return self._store_user(user)
 
     def _delete_user(self, request: AuthUserDeleteRequest) -> list[Change]:
         if self.enabled and request.name == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        self._user(request.name)
-        del self._users[request.name], self._users_since[request.name]
-        return self._changed((USERS + request.name.encode(), None))
+        self._require_user(request.name)
+        del self._users[request.name], self._user_tokens_valid_since[request.name]
+        return self._bump_revision((USERS + request.name.encode(), None))
 
     def _change_password(self, request: AuthUserChangePasswordRequest) -> list[Change]:
-        user = User.FromString(self._user(request.name).SerializeToString())
+        user = User.FromString(self._require_user(request.name).SerializeToString())
         if not user.options.no_password:
-            user.password = _hash(request.hashedPassword)
-        self._users_since[request.name] = self.revision + 1
+            user.password = _decode_password_hash(request.hashedPassword)
+        self._user_tokens_valid_since[request.name] = self.revision + 1
         return self._store_user(user)
 
     def _grant_role(self, request: AuthUserGrantRoleRequest) -> list[Change]:
-        user = self._user(request.user)
+        user = self._require_user(request.user)
         if request.role != ROOT:
-            self._role(request.role)
+            self._require_role(request.role)
         if request.role in user.roles:
             return []
         roles = list(user.roles)
         insort(roles, request.role, key=str.encode)
-        return self._store_roles(user, roles)
+        return self._store_user_roles(user, roles)
 
     def _revoke_role(self, request: AuthUserRevokeRoleRequest) -> list[Change]:
         if self.enabled and request.name == ROOT and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        user = self._user(request.name)
+        user = self._require_user(request.name)
         if request.role not in user.roles:
             raise ApiError(errors.ROLE_NOT_GRANTED)
-        return self._store_roles(user, [role for role in user.roles if role != request.role])
+        return self._store_user_roles(user, [role for role in user.roles if role != request.role])
 
     def _add_role(self, request: AuthRoleAddRequest) -> list[Change]:
         if not request.name:
@@ -302,79 +303,83 @@ class AuthStore:
         """Also revokes the role from all users (A44)."""
         if self.enabled and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        self._role(request.role)
+        self._require_role(request.role)
         del self._roles[request.role]
         rows: list[Change] = [(ROLES + request.role.encode(), None)]
         for name, user in self._users.items():
             if request.role in user.roles:
-                left = User.FromString(user.SerializeToString())
-                left.roles.remove(request.role)
-                self._users[name] = left
-                rows.append(self._user_row(left))
-        return self._changed(*rows)
+                updated = User.FromString(user.SerializeToString())
+                updated.roles.remove(request.role)
+                self._users[name] = updated
+                rows.append(self._user_row(updated))
+        return self._bump_revision(*rows)
 
     def _grant_permission(self, request: AuthRoleGrantPermissionRequest) -> list[Change]:
         if not request.HasField("perm"):
             raise ApiError(errors.PERMISSION_NOT_GIVEN)
-        given = request.perm
-        is_empty = not given.key or (given.range_end not in (b"", FROM_KEY) and given.range_end <= given.key)
-        if is_empty and not self.takes_any_range:
+        granted = request.perm
+        is_empty = not granted.key or (granted.range_end not in (b"", FROM_KEY) and granted.range_end <= granted.key)
+        if is_empty and not self.allows_empty_ranges:
             raise ApiError(errors.INVALID_AUTH_MGMT)
-        role = self._role(request.name)
-        place = (given.key, given.range_end)
-        others = [permission for permission in role.keyPermission if (permission.key, permission.range_end) != place]
-        insort(others, given, key=lambda permission: permission.key)
+        role = self._require_role(request.name)
+        key_range = (granted.key, granted.range_end)
+        others = [
+            permission for permission in role.keyPermission if (permission.key, permission.range_end) != key_range
+        ]
+        insort(others, granted, key=lambda permission: permission.key)
         return self._store_role(Role(name=role.name, keyPermission=others))
 
     def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
-        role = self._role(request.role)
-        place = (request.key, request.range_end)
-        left = [permission for permission in role.keyPermission if (permission.key, permission.range_end) != place]
-        if len(left) == len(role.keyPermission):
+        role = self._require_role(request.role)
+        key_range = (request.key, request.range_end)
+        remaining = [
+            permission for permission in role.keyPermission if (permission.key, permission.range_end) != key_range
+        ]
+        if len(remaining) == len(role.keyPermission):
             raise ApiError(errors.PERMISSION_NOT_GRANTED)
-        return self._store_role(Role(name=role.name, keyPermission=left))
+        return self._store_role(Role(name=role.name, keyPermission=remaining))
 
     # rows
 
-    def _user(self, name: str) -> User:
+    def _require_user(self, name: str) -> User:
         user = self._users.get(name)
         if user is None:
             raise ApiError(errors.USER_NOT_FOUND)
         return user
 
-    def _role(self, name: str) -> Role:
+    def _require_role(self, name: str) -> Role:
         role = self._roles.get(name)
         if role is None:
             raise ApiError(errors.ROLE_NOT_FOUND)
         return role
 
-    def _store_roles(self, user: User, roles: list[str]) -> list[Change]:
+    def _store_user_roles(self, user: User, roles: list[str]) -> list[Change]:
         changed = User.FromString(user.SerializeToString())
         del changed.roles[:]
         changed.roles.extend(roles)
         return self._store_user(changed)
 
     def _store_user(self, user: User) -> list[Change]:
-        self._users[_text(user.name)] = user
-        return self._changed(self._user_row(user))
+        self._users[_decode_name(user.name)] = user
+        return self._bump_revision(self._user_row(user))
 
     def _store_role(self, role: Role) -> list[Change]:
-        self._roles[_text(role.name)] = role
-        return self._changed((ROLES + role.name, role.SerializeToString(deterministic=True)))
+        self._roles[_decode_name(role.name)] = role
+        return self._bump_revision((ROLES + role.name, role.SerializeToString(deterministic=True)))
 
-    def _changed(self, *rows: Change) -> list[Change]:
+    def _bump_revision(self, *rows: Change) -> list[Change]:
         self.revision += 1
-        return [*rows, self._state()]
+        return [*rows, self._state_row()]
 
-    def _state(self) -> Change:
-        return STATE, STATE_ROW.pack(self.revision, self._since, self.enabled)
+    def _state_row(self) -> Change:
+        return STATE, STATE_ROW.pack(self.revision, self._tokens_valid_since, self.enabled)
 
     def _user_row(self, user: User) -> Change:
-        since = SINCE.pack(self._users_since[_text(user.name)])
-        return USERS + user.name, since + user.SerializeToString(deterministic=True)
+        valid_since = VALID_SINCE.pack(self._user_tokens_valid_since[_decode_name(user.name)])
+        return USERS + user.name, valid_since + user.SerializeToString(deterministic=True)
 
 
-def _hash(text: str) -> bytes:
+def _decode_password_hash(text: str) -> bytes:
     """Decodes a request's base64 password hash. Raises NO_PASSWORD, as etcd does."""
     try:
         return b64decode(text, validate=True)
@@ -382,6 +387,6 @@ def _hash(text: str) -> bytes:
         raise ApiError(NO_PASSWORD) from error
 
 
-def _text(name: bytes) -> str:
+def _decode_name(name: bytes) -> str:
     """Names are strings in requests and bytes in storage."""
     return name.decode()

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.apply.machine.alarms import describe
+from kvorum.node.apply.machine.alarms import format_alarm
 from kvorum.pb.rpc_pb2 import (
     AlarmMember,
     AlarmRequest,
@@ -75,7 +75,7 @@ def test_MA11_a_type_without_a_name_is_stored_and_listed(machine: MachineUnderTe
     assert alarm(machine, ACTIVATE, type_, 4) == {(4, type_)}
     machine.reopen()
     assert alarm(machine, GET, type_) == {(4, type_)}
-    assert [describe(found) for found in machine.alarms.active()] == [f"memberID:4 alarm:{type_}"]
+    assert [format_alarm(found) for found in machine.alarms.active()] == [f"memberID:4 alarm:{type_}"]
     assert machine.request(PutRequest(key=b"a"))[0] == 0
     assert alarm(machine, DEACTIVATE, type_, 4) == {(4, type_)}
     machine.reopen()
@@ -83,7 +83,7 @@ def test_MA11_a_type_without_a_name_is_stored_and_listed(machine: MachineUnderTe
 
 
 def test_MA3_alarms_in_words() -> None:
-    assert describe(AlarmMember(memberID=11417610130673999598, alarm=CORRUPT)) == (
+    assert format_alarm(AlarmMember(memberID=11417610130673999598, alarm=CORRUPT)) == (
         "memberID:11417610130673999598 alarm:CORRUPT"
     )
 

@@ -8,8 +8,8 @@ from kvorum import errors
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.lessor import (
     ATTACHED_TABLE,
-    IN_FLIGHT,
     LEASE_TABLE,
+    MAX_IN_FLIGHT,
     MAX_TTL_S,
     NOT_PRIMARY,
     WAIT,
@@ -90,14 +90,14 @@ class TestKeepAlive:
         assert run(lessor, 102.9, 104.8) == []
 
     def test_also_when_it_is_already_in_line(self) -> None:
-        lessor = leader(*((lease_id, 2) for lease_id in range(1, IN_FLIGHT + 2)))
+        lessor = leader(*((lease_id, 2) for lease_id in range(1, MAX_IN_FLIGHT + 2)))
         asked = [lease_id for _, lease_id in run(lessor, 100.0, 102.5)]
-        assert asked == list(range(1, IN_FLIGHT + 1))
-        assert lessor.keep_alive(IN_FLIGHT + 1, 102.5) == 2
+        assert asked == list(range(1, MAX_IN_FLIGHT + 1))
+        assert lessor.keep_alive(MAX_IN_FLIGHT + 1, 102.5) == 2
         for lease_id in asked:
             lessor.revoke(lease_id)
         assert run(lessor, 102.5, 104.5) == []
-        assert [lease_id for _, lease_id in run(lessor, 104.5, 104.875)] == [IN_FLIGHT + 1]
+        assert [lease_id for _, lease_id in run(lessor, 104.5, 104.875)] == [MAX_IN_FLIGHT + 1]
 
     @pytest.mark.parametrize("now", [150.0, 160.0])
     def test_l33_not_without_confirmed_leadership(self, now: float) -> None:
@@ -133,7 +133,7 @@ class TestTimeToLive:
 
     def test_l15_granted_in_this_very_turn(self) -> None:
         lessor = leader()
-        lessor.turn(100.5)
+        lessor.advance_clock(100.5)
         lessor.grant(1, 5)
         assert lessor.time_to_live(1, 100.5) == TimeToLive(4, 5, ())
 
@@ -158,7 +158,7 @@ class TestLeases:
         lessor = leader((1, 30), (2, 10), (3, 20))
         assert lessor.leases() == [2, 3, 1]
         lessor.keep_alive(2, 100.9)
-        lessor.turn(101.8)
+        lessor.advance_clock(101.8)
         lessor.grant(4, 9)
         assert lessor.leases() == [4, 2, 3, 1]
 
@@ -286,11 +286,11 @@ class TestBounds:
             now = 100.0 + turn / 4
             assert lessor.keep_alive(1, now) == MAX_TTL_S
             assert lessor.keep_alive(2, now) == 60
-            assert lessor.expired(now) == []
+            assert lessor.take_expired(now) == []
         assert len(lessor._slots) == 2
         assert len(lessor._slot_heap) <= 2 * len(lessor._slots) + 65
         assert not lessor._due
-        assert not lessor._fresh
+        assert not lessor._unscheduled
 
     def test_nor_does_granting_and_revoking(self) -> None:
         lessor = leader()
@@ -298,7 +298,7 @@ class TestBounds:
             lessor.grant(1, MAX_TTL_S)
             lessor.grant(2, MAX_TTL_S)
             lessor.revoke(1)
-            assert lessor.expired(100.0 + turn / 2) == []
+            assert lessor.take_expired(100.0 + turn / 2) == []
             lessor.revoke(2)
             lessor.drain_rows()
         assert not lessor._slots
@@ -316,7 +316,7 @@ class TestBounds:
                 lessor.attach(b"key", lease_id)
                 lessor.keep_alive(lease_id, now)
                 lessor.time_to_live(lease_id, now, keys=True)
-                for expired_id in lessor.expired(now):
+                for expired_id in lessor.take_expired(now):
                     for key in lessor.revoke(expired_id):
                         lessor.detach(key, expired_id)
                 lessor.drain_rows()

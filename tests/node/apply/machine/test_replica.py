@@ -13,7 +13,7 @@ from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_export import write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.backup.reader import BackupDatabase
-from kvorum.node.links.requests import OWN, REJECTIONS, AuthMethod, pack_user
+from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS, AuthMethod, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Role, User
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
@@ -28,7 +28,7 @@ class Copy(MachineUnderTest):
     def entry(self):
         return self.machine.replica.entry
 
-    def call(self, request, user=OWN):
+    def call(self, request, user=INTERNAL_USER):
         _, code, body = self.execute(normal(batch(request, user=user)))[-1]
         if code:
             raise ApiError(errors.Status(code, body.decode()))
@@ -108,7 +108,11 @@ def test_a_promoted_replica_has_the_rows_of_its_source(source, replica, seed):
             replica.reopen()
     replica.promote(source.lessor.ttls())
     assert replica.data() == source.data()
-    assert (replica.entry.epoch, replica.entry.lineage, replica.lessor.attached) == (1, 2, source.lessor.attached)
+    assert (replica.entry.epoch, replica.entry.lineage, replica.lessor.attached_keys) == (
+        1,
+        2,
+        source.lessor.attached_keys,
+    )
     replica.call(rpc.PutRequest(key=b"new"))
 
 
@@ -135,11 +139,11 @@ def test_invalid_changes_write_nothing(replica, changes, text):
 
 def test_a_claim_fences_the_previous_replicator(replica):
     stale = ReplicateRequest(id=replica.entry.id, version=replica.entry.version)
-    replica.change("CLAIM", lineage=2)
+    replica.change_entry("CLAIM", lineage=2)
     with pytest.raises(ApiError, match="entry has changed"):
         replica.call(stale)
     with pytest.raises(ApiError, match="another lineage"):
-        replica.change("CLAIM", lineage=3)
+        replica.change_entry("CLAIM", lineage=3)
 
 
 def test_chunks_survive_a_restart_and_become_visible_together(replica):
@@ -155,7 +159,7 @@ def test_chunks_survive_a_restart_and_become_visible_together(replica):
     assert replica.store.revision == 2
     replica.send(data[200:], offset=200, **whole)
     assert (replica.store.revision, len(replica.events(2))) == (3, 50)
-    assert not list(replica.database.table(b"s"))
+    assert not list(replica.database.scan_table(b"s"))
 
 
 def test_a_full_replica_still_follows_compactions(replica):
@@ -174,7 +178,7 @@ def test_a_freeze_applies_from_the_next_request_of_its_batch(source):
     source.change("THAW", attempt=ATTEMPT)
     with pytest.raises(ApiError, match="entry has changed"):
         source.call(freeze)
-    assert list(source.store.keyspace.current.index) == [b"a", b"leased"]
+    assert list(source.store.mvcc.current.index) == [b"a", b"leased"]
 
 
 def test_each_state_has_its_rejection():
@@ -184,9 +188,9 @@ def test_each_state_has_its_rejection():
 
 
 def test_an_abort_discards_the_copied_leases(replica):
-    replica.change("OPEN", attempt=Attempt(id=4))
+    replica.change_entry("OPEN", attempt=Attempt(id=4))
     replica.replicate(leases=[rpc.LeaseGrantRequest(ID=lease, TTL=9) for lease in (1, 2)])
-    replica.change("ABORT", attempt=Attempt(id=4))
+    replica.change_entry("ABORT", attempt=Attempt(id=4))
     replica.promote({1: 30})
     assert replica.lessor.ttls() == {1: 30}
 
@@ -200,10 +204,10 @@ def test_a_key_whose_lease_the_source_lacks_becomes_permanent(replica):
 
 def test_failover_drops_leases_and_bumps_the_revision(replica):
     replica.replicate(events=[put(b"kept", 3)])
-    replica.change("FORCE", epoch=7, bump_revision=1000)
+    replica.change_entry("FORCE", epoch=7, bump_revision=1000)
     replica.reopen()
     assert (replica.store.revision, replica.store.compacted_revision, replica.entry.epoch) == (1003, 1003, 7)
-    assert (list(replica.store.keyspace.current.index), len(replica.lessor)) == ([b"kept"], 0)
+    assert (list(replica.store.mvcc.current.index), len(replica.lessor)) == ([b"kept"], 0)
     with replica.restored("next", 9) as follower:
         assert follower.data() == replica.data()
 
@@ -240,7 +244,7 @@ def test_leases_restart_after_a_pause_and_a_proposed_revoke_stays_pending():
     lessor.checkpoint(2, 2)
 
     def expired(start, end):
-        return {lease for tick in range(start * 2, end * 2) for lease in lessor.expired(tick / 2)}
+        return {lease for tick in range(start * 2, end * 2) for lease in lessor.take_expired(tick / 2)}
 
     assert expired(0, 3) == {1}
     lessor.paused = True

@@ -11,10 +11,10 @@ from kvorum import errors
 from kvorum.node.apply.machine.state_machine import SLICE_BYTES, BrokenInvariant
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import (
+    ACCESS_SEQUENCE,
+    INTERNAL_USER,
     MORE,
-    OWN,
     RECORD,
-    USERS_SEQUENCE,
     AuthMethod,
     Op,
     pack_batch,
@@ -114,7 +114,7 @@ def test_the_same_entries_give_the_same_bytes_whatever_the_frames_and_crashes(tm
     all_.execute(*log)
     while cut.machine.applied_index < len(log):
         done = cut.machine.applied_index
-        cut.machine.load(frame(done + 1, *log[done:]))
+        cut.machine.load_frame(frame(done + 1, *log[done:]))
         for _ in range(choose.randrange(1, 9)):
             ended = cut.machine.step()
             if choose.random() < 0.5:
@@ -144,7 +144,7 @@ def test_a_crash_between_any_two_requests_of_an_entry_repeats_and_skips_nothing(
     committed_inside = 0
     while cut.machine.applied_index < len(log):
         done = cut.machine.applied_index
-        cut.machine.load(frame(done + 1, *log[done:]))
+        cut.machine.load_frame(frame(done + 1, *log[done:]))
         cut.machine.step()
         committed_inside += cut.machine.cursor.requests_done > 0
         cut.commit()
@@ -158,7 +158,7 @@ def test_a_crash_between_any_two_requests_of_an_entry_repeats_and_skips_nothing(
 def test_only_this_generations_own_requests_are_answered(machine: MachineUnderTest) -> None:
     """Invariant 4: by front, in order, each by its sequence."""
     put = PutRequest(key=b"a", value=b"1")
-    machine.machine.load(
+    machine.machine.load_frame(
         frame(
             1,
             founding(),
@@ -185,10 +185,10 @@ def test_long_entries_are_executed_in_slices(machine: MachineUnderTest) -> None:
     """Invariant 9. What was answered in one slice may be sent before the next."""
     value = bytes(1000)
     count = 10 * SLICE_BYTES // len(value)
-    machine.machine.load(frame(1, normal(batch(*[PutRequest(key=b"%d" % i, value=value) for i in range(count)]))))
+    machine.machine.load_frame(frame(1, normal(batch(*[PutRequest(key=b"%d" % i, value=value) for i in range(count)]))))
     slices = 0
     answered: list[int] = []
-    while machine.machine.busy:
+    while machine.machine.has_frame:
         machine.machine.step()
         machine.commit()
         answered += [sequence for sequence, _, _ in machine.take_replies()]
@@ -199,7 +199,7 @@ def test_long_entries_are_executed_in_slices(machine: MachineUnderTest) -> None:
 
 
 def test_entries_come_without_a_gap(machine: MachineUnderTest) -> None:
-    machine.machine.load(frame(2, normal()))
+    machine.machine.load_frame(frame(2, normal()))
     with pytest.raises(AssertionError, match="entry 2 came after 0"):
         machine.machine.step()
 
@@ -224,7 +224,7 @@ def test_what_must_not_happen_stops_the_machine_and_says_where(
     machine: MachineUnderTest, entry: Entry, cause: str
 ) -> None:
     """Invariant 5: never skipped."""
-    machine.machine.load(frame(1, founding(), entry))
+    machine.machine.load_frame(frame(1, founding(), entry))
     with pytest.raises(BrokenInvariant, match=rf"entry 2, request 1 \(op \d+, \d+ bytes\): .*{cause}"):
         machine.machine.step()
 
@@ -232,13 +232,13 @@ def test_what_must_not_happen_stops_the_machine_and_says_where(
 def test_an_unknown_format_stops_the_machine(machine: MachineUnderTest) -> None:
     data = bytearray(batch(PutRequest(key=b"a")))
     data[4] = 2
-    machine.machine.load(frame(1, (2, EntryType.NORMAL, bytes(data))))
+    machine.machine.load_frame(frame(1, (2, EntryType.NORMAL, bytes(data))))
     with pytest.raises(AssertionError, match="format 2"):
         machine.machine.step()
 
 
 def test_a_failed_write_is_repeated_without_executing_again(machine: MachineUnderTest) -> None:
-    machine.machine.load(frame(1, normal(batch(LeaseGrantRequest(ID=7, TTL=9), PutRequest(key=b"a", lease=7)))))
+    machine.machine.load_frame(frame(1, normal(batch(LeaseGrantRequest(ID=7, TTL=9), PutRequest(key=b"a", lease=7)))))
     assert machine.machine.step()
     machine.database.failures = 2
     for _ in range(2):
@@ -264,7 +264,7 @@ def test_leases(machine: MachineUnderTest) -> None:
     assert (code, PutResponse.FromString(body).header.revision) == (0, 4)
     assert machine.request(LeaseRevokeRequest(ID=-5)) == _refused(errors.LEASE_NOT_FOUND)
     assert machine.request(PutRequest(key=b"b", lease=-5)) == _refused(errors.LEASE_NOT_FOUND)
-    assert (machine.machine.granted, machine.machine.revoked) == (1, 1)
+    assert (machine.machine.leases_granted, machine.machine.leases_revoked) == (1, 1)
 
 
 def test_C7_a_physical_compaction_is_answered_by_whoever_runs_it(machine: MachineUnderTest) -> None:
@@ -317,7 +317,7 @@ def test_with_users_on_rights_are_those_of_the_place_in_the_log(machine: Machine
 def test_the_answer_to_a_user_s_physical_compaction_waits(machine: MachineUnderTest) -> None:
     """C7: whoever asks stands before the request, and is no part of it."""
     with_users(machine)
-    machine.request(PutRequest(key=b"a"), OWN)
+    machine.request(PutRequest(key=b"a"), INTERNAL_USER)
     root = pack_user("root", 7, AuthMethod.LOGIN)
     assert machine.execute(normal(batch(CompactionRequest(revision=2, physical=True), user=root))) == []
     assert machine.physical.waiting == [(FRONT, 1)]
@@ -326,17 +326,17 @@ def test_the_answer_to_a_user_s_physical_compaction_waits(machine: MachineUnderT
 def test_what_the_member_itself_proposes_needs_no_user(machine: MachineUnderTest) -> None:
     """A58: a lease that is over."""
     with_users(machine)
-    machine.request(LeaseGrantRequest(ID=7, TTL=60), OWN)
+    machine.request(LeaseGrantRequest(ID=7, TTL=60), INTERNAL_USER)
     machine.execute(normal(batch(LeaseRevokeRequest(ID=7), origin=Process.APPLY)))
     assert not machine.lessor.exists(7)
 
 
 def test_all_fronts_hear_of_users_before_the_reply(machine: MachineUnderTest) -> None:
     with_users(machine)
-    machine.machine.load(frame(3, normal(batch(AuthDisableRequest(), user=OWN))))
+    machine.machine.load_frame(frame(3, normal(batch(AuthDisableRequest(), user=INTERNAL_USER))))
     while not machine.machine.step():
         pass
-    told = (USERS_SEQUENCE, MORE, b"\0\0")
+    told = (ACCESS_SEQUENCE, MORE, b"\0\0")
     first, second = (list(replies(machine.machine.replies[front])) for front in (FRONT, FRONT + 1))
     assert (first[0], second) == (told, [told])
     assert first[1][:2] == (1, 0)

@@ -22,7 +22,7 @@ def run(
         if target is not None:
             asked.append((now, target))
             if len(asked) - 1 not in fail:
-                mode.done(now, target)
+                mode.on_compacted(now, target)
     return asked
 
 
@@ -47,7 +47,7 @@ def test_c15_a_failed_compaction_is_tried_again_after_a_tenth_of_the_interval() 
 
 def test_c12_nothing_is_asked_for_while_nothing_was_written() -> None:
     mode = PeriodicCompactor(10.0, 0.0)
-    mode.done(0.0, 7)
+    mode.on_compacted(0.0, 7)
     assert [mode.tick(float(now), 7) for now in range(100)] == [None] * 100
 
 
@@ -56,7 +56,7 @@ def test_c13_by_revision_every_five_minutes_and_never_twice_to_the_same() -> Non
     assert asked == [(300, 200), (600, 500), (900, 800)]
     idle = RevisionCompactor(100, 0.0)
     assert idle.tick(300.0, 500) == 400
-    idle.done(300.0, 400)
+    idle.on_compacted(300.0, 400)
     assert idle.tick(600.0, 500) is None
 
 

@@ -37,7 +37,7 @@ def store(tmp_path: Path) -> Iterator[StoreUnderTest]:
 
 def history_rows(store: StoreUnderTest) -> list[int]:
     """The main revisions of the rows that are there."""
-    return [int.from_bytes(row[1:9], "big") for row, _ in store.database.committed(HISTORY, HISTORY_END)]
+    return [int.from_bytes(row[1:9], "big") for row, _ in store.database.scan_committed(HISTORY, HISTORY_END)]
 
 
 def failure(call: Callable[..., object], *arguments: int) -> Status:
@@ -128,10 +128,10 @@ def test_resumed_after_a_restart(store: StoreUnderTest, steps: int) -> None:
     while store.store.compaction.hash_of(9) is None and steps > 0:
         store.store.compaction.step(3 if steps > 5 else 100)
         steps -= 1
-    finished = store.store.compaction.idle
+    finished = store.store.compaction.is_idle
     store.reopen()
     assert store.store.compacted_revision == 9
-    assert store.store.compaction.idle == finished
+    assert store.store.compaction.is_idle == finished
     store.delete_compacted(2)
     assert history_rows(store) == LEFT[9]
     assert store.store.compaction.hash_of(9) is None
@@ -146,7 +146,7 @@ def test_failed_slice_is_repeated(store: StoreUnderTest) -> None:
         try:
             store.store.compaction.step(1)
         except DiskFullError:
-            assert not store.store.compaction.idle
+            assert not store.store.compaction.is_idle
         store.database.failures = 0
     store.delete_compacted(1)
     assert history_rows(store) == LEFT[8]
@@ -169,7 +169,7 @@ def kept_bytes(store: StoreUnderTest) -> int:
 
 
 def counted_bytes(store: StoreUnderTest) -> int:
-    return store.store.keyspace.history_bytes - store.store.compaction.freed_bytes
+    return store.store.mvcc.history_bytes - store.store.compaction.freed_bytes
 
 
 def test_size_in_use(store: StoreUnderTest) -> None:
@@ -310,7 +310,7 @@ def test_hash_does_not_depend_on_progress(store: StoreUnderTest, compacted: int,
     store.commit()
     readable = [at for at in range(max(compacted, 1), 11) if at != compacted]
     before = {at: store.hash_kv(at, slice_rows=slice_rows).hash for at in readable}
-    while not store.store.compaction.idle:
+    while not store.store.compaction.is_idle:
         store.store.compaction.step(1)
         assert {at: store.hash_kv(at, slice_rows=slice_rows).hash for at in readable} == before
 

@@ -51,7 +51,7 @@ def test_a_scan_shows_the_moment_it_began(database: Database) -> None:
     database.pending[row(3)] = b"pending"
     database.pending[row(4)] = None
     scan = database.scan(row(0), row(20))
-    back = database.scan_back(row(0), row(20))
+    back = database.scan_reverse(row(0), row(20))
     database.pending[row(5)] = b"later"
     database.write_unbatched([(row(7), b"later"), (row(0), None)])
     expected = [row(i) for i in (0, 2, 3, 6, 8, 10, 12, 14, 16, 18)]
@@ -67,9 +67,9 @@ def test_reads_see_the_batch_being_built(database: Database) -> None:
     assert database.get_many([b"ka", b"kb", b"kc", b"kd", b"ke"]) == [b"one", None, b"three", b"4", None]
     assert list(database.scan(b"k", b"l")) == [(b"ka", b"one"), (b"kc", b"three"), (b"kd", b"4")]
     assert list(database.scan_values(b"k", b"l")) == [b"one", b"three", b"4"]
-    assert list(database.scan_back(b"k", b"l")) == [(b"kd", b"4"), (b"kc", b"three"), (b"ka", b"one")]
-    assert list(database.scan_back(b"k", b"kd")) == [(b"kc", b"three"), (b"ka", b"one")]
-    assert list(database.committed(b"k", b"l")) == [(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")]
+    assert list(database.scan_reverse(b"k", b"l")) == [(b"kd", b"4"), (b"kc", b"three"), (b"ka", b"one")]
+    assert list(database.scan_reverse(b"k", b"kd")) == [(b"kc", b"three"), (b"ka", b"one")]
+    assert list(database.scan_committed(b"k", b"l")) == [(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")]
 
 
 def test_failed_commit_loses_nothing(database: FailingDatabase) -> None:
@@ -85,7 +85,7 @@ def test_failed_commit_loses_nothing(database: FailingDatabase) -> None:
     database.commit(position)
     assert database.pending == {}
     assert database.position == position
-    assert list(database.committed(b"k", b"l")) == [(b"ka", b"1")]
+    assert list(database.scan_committed(b"k", b"l")) == [(b"ka", b"1")]
 
 
 def test_cursor_and_data_survive_together(tmp_path: Path) -> None:
@@ -111,8 +111,8 @@ def test_a_store_names_the_least_format_that_covers_it(tmp_path: Path) -> None:
     database = Database(path)
     database.commit(Position(Cursor(1, 0, 1), 1, 0))
     assert (database.format, len(database.get(CURSOR) or b"")) == (1, 40)  # as releases wrote it that know no other
-    database.need_format(2)
-    database.need_format(1)
+    database.require_format(2)
+    database.require_format(1)
     database.commit(Position(Cursor(2, 0, 1), 1, 0))
     database.flush()
     database.close()

@@ -58,7 +58,7 @@ def reclaim(store):
     for now in range(50):
         host.now = lambda now=now: now
         running.tick(now, is_verified=True)
-        running.run()
+        running.run_migration_slice()
     return " ".join(call.kwargs["error"] for call in logger.error.call_args_list)
 
 
@@ -66,14 +66,14 @@ def test_a_value_is_stored_once_and_only_format_3_has_blob_files(store):
     fill(store, range(200))
     store.database.defragment()
     assert store.database.size_bytes > 2 * 200 * SIZE and not list(store.path.glob("*.blob"))
-    in_use = store.store.keyspace.history_bytes
+    in_use = store.store.mvcc.history_bytes
     store.store.migration.begin(has_keys=True)
     store.commit()
     assert not reclaim(store)
     assert not store.store.migration.in_progress
     assert 200 * SIZE < store.database.blob_usage.size_bytes < store.database.size_bytes < 1.1 * 200 * SIZE
     store.reopen()
-    assert (store.database.format, store.store.keyspace.history_bytes) == (3, in_use)
+    assert (store.database.format, store.store.mvcc.history_bytes) == (3, in_use)
     assert store.database.unlisted_files() == []
 
 
@@ -95,7 +95,7 @@ def test_the_migration_resumes_after_a_crash_at_every_step(store, tmp_path, monk
             copy.commit()
         assert not reclaim(copy)
         assert (copy.get(*ALL), copy.get(*ALL, revision=13), copy.hash_kv()) == expected
-        assert sum(stored[0] == POINTER for _, stored in copy.database.table(CURRENT)) == 10
+        assert sum(stored[0] == POINTER for _, stored in copy.database.scan_table(CURRENT)) == 10
         assert not copy.store.migration.in_progress
         copy.store.close()
         shutil.rmtree(copy.path)
@@ -286,7 +286,7 @@ def test_pages_under_writes_show_one_revision_and_read_history_once(migrated, se
         start = found[-1].key + b"\0"
     assert found == expected
     assert list(migrated.get(*ALL, revision=at, sort_order="DESCEND").kvs) == expected[::-1]
-    retained = migrated.store.keyspace.deltas
+    retained = migrated.store.mvcc.deltas
     assert retained.get(start, None, at).rows_read == migrated.revision - at
     retained.expire(0)
     retained.expire(deltas.IDLE_S)
@@ -311,7 +311,7 @@ def test_a_page_is_read_in_slices_across_many_newer_keys(migrated, is_committed,
 
 @pytest.mark.parametrize("hashes", [False, True])
 def test_a_compaction_reads_the_whole_store_only_for_the_hash_check(migrated, hashes, monkeypatch):
-    monkeypatch.setattr(store_module, "HASHED_KEYS", 100)
+    monkeypatch.setattr(store_module, "MAX_HASHED_KEYS", 100)
     fill(migrated, range(1000), 5)
     migrated.compact(migrated.revision)
     migrated.delete_compacted()
@@ -346,9 +346,9 @@ def test_walk_and_scan_leave_the_same_rows_and_count_the_same_bytes(tmp_path, se
                     store.store.compaction.step(2)
                 store.reopen()
             store.delete_compacted(1)
-        history, versions = (list(store.database.table(table)) for table in (HISTORY, VERSIONS))
+        history, versions = (list(store.database.scan_table(table)) for table in (HISTORY, VERSIONS))
         retained = sum(len(row + kv) for row, kv in history) + sum(len(row) + (size == b"t") for row, size in versions)
-        assert store.store.keyspace.history_bytes - store.store.compaction.freed_bytes == retained
+        assert store.store.mvcc.history_bytes - store.store.compaction.freed_bytes == retained
         results.append((history, versions))
         store.store.close()
     assert results[0] == results[1] == results[2]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.apply.mvcc.message import key_value
+from kvorum.node.apply.mvcc.message import encode_key_value
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.varint import SHORT, varint
 
@@ -18,4 +18,4 @@ def test_numbers(number: int) -> None:
 def test_sizes(size: int) -> None:
     key, value = b"k" * (size or 1), b"v" * size
     wanted = KeyValue(key=key, create_revision=2, mod_revision=size + 2, version=size + 1, value=value, lease=7)
-    assert key_value(key, 2, size + 2, size + 1, value, 7) == wanted.SerializeToString()
+    assert encode_key_value(key, 2, size + 2, size + 1, value, 7) == wanted.SerializeToString()

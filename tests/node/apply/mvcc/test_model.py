@@ -93,17 +93,17 @@ def outcome(call: Any, *arguments: Any) -> Any:
 class StoreMachine(RuleBasedStateMachine):
     @initialize(
         cache_bytes=st.sampled_from([0, 2000, 1 << 20]),
-        back_rows=st.sampled_from([0, 3, past.BACK_ROWS]),
+        back_rows=st.sampled_from([0, 3, past.DELTA_BUDGET_ROWS]),
         delta_bytes=st.sampled_from([100, deltas.MAX_BYTES]),
         scan_factor=st.sampled_from([0, 1, compaction.SCAN_FACTOR]),
         is_migrated=st.booleans(),
     )
     def open(self, cache_bytes: int, back_rows: int, delta_bytes: int, scan_factor: int, is_migrated: bool) -> None:
         self.limits = pytest.MonkeyPatch()
-        self.limits.setattr(past, "BACK_ROWS", back_rows)
+        self.limits.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
         self.limits.setattr(deltas, "MAX_BYTES", delta_bytes)
         self.limits.setattr(compaction, "SCAN_FACTOR", scan_factor)
-        self.limits.setattr(engine, "LARGE_BYTES", 11)
+        self.limits.setattr(engine, "LARGE_VALUE_BYTES", 11)
         self.limits.setattr(migration, "SLICE_BYTES", 1)
         self.directory = Path(tempfile.mkdtemp(prefix="kvorum-mvcc-"))
         self.store = StoreUnderTest(self.directory / "db", cache_bytes=cache_bytes)
@@ -200,7 +200,7 @@ class StoreMachine(RuleBasedStateMachine):
                 self.store.commit()
         self.commit()
 
-    @precondition(lambda self: not self.store.store.compaction.idle)
+    @precondition(lambda self: not self.store.store.compaction.is_idle)
     @rule()
     def disk_full_in_a_compaction(self) -> None:
         self.store.database.failures = 1

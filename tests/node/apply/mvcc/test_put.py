@@ -198,12 +198,12 @@ def test_delete_keys(store: StoreUnderTest) -> None:
     assert store.leases.attached[1] == {b"b"}
 
 
-@pytest.mark.parametrize("back_rows", [0, past.BACK_ROWS], ids=["scan", "rewind"])
+@pytest.mark.parametrize("back_rows", [0, past.DELTA_BUDGET_ROWS], ids=["scan", "rewind"])
 def test_keys_with_zero_bytes_and_prefixes_of_each_other(
     store: StoreUnderTest, monkeypatch: pytest.MonkeyPatch, back_rows: int
 ) -> None:
     """The escape of version rows keeps order: historic reads see exactly the keys that were there."""
-    monkeypatch.setattr(past, "BACK_ROWS", back_rows)
+    monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
     names = sorted([b"a", b"a\0", b"a\0\0", b"a\0\x01", b"a\0\xff", b"a\x01", b"a\xff", b"\0", b"\0\0", b"\xff", b"b"])
     for name in names:
         store.put(name)

@@ -18,10 +18,10 @@ from tests.node.apply.mvcc.store import MAX_REQUEST_BYTES, StoreUnderTest, finis
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 
 
-@pytest.fixture(params=[0, past.BACK_ROWS], ids=["scan", "rewind"])
+@pytest.fixture(params=[0, past.DELTA_BUDGET_ROWS], ids=["scan", "rewind"])
 def way_back(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both ways to read a past revision, one after the other."""
-    monkeypatch.setattr(past, "BACK_ROWS", request.param)
+    monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", request.param)
 
 
 @pytest.fixture
@@ -259,9 +259,9 @@ def test_a_slice_of_large_values_is_short(tmp_path: Path, fields: dict[str, Any]
         opened.put(b"%02d" % number, bytes(1 << 20))
     opened.commit()
     request = RangeRequest(**EVERYTHING, **fields)
-    read = RangeRead(opened.store.keyspace, request, opened.store.header())
+    read = RangeRead(opened.store.mvcc, request, opened.store.header())
     steps = 1
-    while (pieces := read.pieces(SMALL_ROWS)) is None:
+    while (pieces := read.step_in_pieces(SMALL_ROWS)) is None:
         steps += 1
     assert steps > 20
     assert max(map(len, pieces)) < 20 << 20

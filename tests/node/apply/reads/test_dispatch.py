@@ -15,9 +15,9 @@ from kvorum.node.apply.machine.auth.tokens import SimpleTokens
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
-from kvorum.node.apply.reads.sliced import MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW, WHOLE_BYTES
+from kvorum.node.apply.reads.sliced import LARGE_REPLY_BYTES, MAX_TASKS, STREAM_VIEW_S, STREAM_WINDOW
 from kvorum.node.apply.timing import ApplyTimer
-from kvorum.node.links.frames import HEADER_BYTES, Kind, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
     DEFERRABLE,
     DEFERRED,
@@ -93,14 +93,14 @@ class ReadsUnderTest:
             run_in_thread,
             max_request_bytes=1 << 20,
             request_timeout_s=TIMEOUT_S,
-            times=self.times,
+            timer=self.times,
             tokens=self.tokens,
         )
 
     def turn(self, slices_s: float = 1.0) -> bool:
         """One turn of the shell; whether there is more to do at once."""
-        more_reads = self.reads.answer()
-        more_tasks = self.reads.run(self.clock.now_s + slices_s)
+        more_reads = self.reads.serve()
+        more_tasks = self.reads.run_slices(self.clock.now_s + slices_s)
         self.outbox.flush()
         return more_reads or more_tasks
 
@@ -214,7 +214,7 @@ def pieces_taken(under_test: ReadsUnderTest, whole: int, before: int) -> bytes:
         assert (sequence, size) == (FIRST_READ_SEQUENCE, whole)
         assert at == before + len(found)
         piece = data[HEADER_BYTES + PIECE.size :]
-        assert len(piece) <= WHOLE_BYTES
+        assert len(piece) <= LARGE_REPLY_BYTES
         found += piece
     return found
 
@@ -252,7 +252,7 @@ def test_pieces_wait_for_their_own_credit(under_test: ReadsUnderTest) -> None:
         while under_test.turn():
             pass
         some = pieces_taken(under_test, len(whole), len(message))
-        assert 0 < len(some) <= window_bytes + WHOLE_BYTES
+        assert 0 < len(some) <= window_bytes + LARGE_REPLY_BYTES
         message += some
         assert under_test.ask(get(b"k999999"))
         under_test.links.grant(FRONT, Kind.PIECES, window_bytes)
@@ -309,7 +309,7 @@ def test_A19_a_long_read_has_the_rights_of_the_moment_when_it_begins(under_test:
         body = TxnRequest(success=[range_op(b"k", b"l")]).SerializeToString()
     ann = pack_user("ann", 0, AuthMethod.CERTIFICATE)
     under_test.reads.on_frame(reads((op, body), user=ann))
-    under_test.reads.answer()
+    under_test.reads.serve()
     assert under_test.reads.long_reads == 1
     users.execute(AuthUserRevokeRoleRequest(name="ann", role="reader"))
     while under_test.turn():
@@ -322,12 +322,12 @@ def test_without_credit_no_long_read_begins(under_test: ReadsUnderTest) -> None:
     under_test.links = FakeLinks(2, credit_bytes=1)
     under_test.outbox = under_test.reads._outbox = Outbox(under_test.links.outlet, under_test.links.send)
     under_test.reads.on_frame(reads(*[get(b"k", b"l")] * 2000))
-    under_test.reads.answer()
+    under_test.reads.serve()
     under_test.outbox.reply(FRONT, 1, b"takes the credit")
     under_test.outbox.flush()
     for _ in range(3):
         assert not under_test.turn()
-    assert under_test.outbox._waiting[FRONT] == []
+    assert under_test.outbox._queued[FRONT] == []
     assert under_test.reads.long_reads == 2000
     under_test.links.grant(FRONT, Kind.REPLIES, 1 << 40)
     while under_test.turn():
@@ -453,7 +453,7 @@ def test_a_defragmentation_serves_all_who_asked_before_it_began(
     def run_until(runs_begun: int) -> None:
         while len(runs) < runs_begun:
             under_test.turn(0.0)
-            under_test.reads.run(under_test.clock.now_s + 1)
+            under_test.reads.run_slices(under_test.clock.now_s + 1)
 
     under_test.reads.on_frame(reads((Op.DEFRAGMENT, b"")))
     run_until(1)
@@ -486,9 +486,9 @@ def expired(under_test: ReadsUnderTest) -> ReadsUnderTest:
     machine.lessor.promote(clock.now_s, extend_s=1.0)
     machine.request(LeaseGrantRequest(ID=5, TTL=2))
     for _ in range(8):
-        machine.lessor.turn(clock.now_s)
+        machine.lessor.advance_clock(clock.now_s)
         clock.now_s += 0.5
-    assert machine.lessor.expired(clock.now_s) == [5]
+    assert machine.lessor.take_expired(clock.now_s) == [5]
     return under_test
 
 
@@ -505,10 +505,10 @@ def test_L7_L8_L14_leases_are_renewed_and_told(under_test: ReadsUnderTest) -> No
 
 def test_L9_a_keep_alive_waits_for_the_revoke_that_is_under_way(expired: ReadsUnderTest) -> None:
     assert expired.ask(keep_alive(5)) == []
-    expired.reads.leases.retry()
+    expired.reads.leases.retry_waiting()
     assert expired.ask() == []
     expired.machine.request(LeaseRevokeRequest(ID=5))
-    expired.reads.leases.retry()
+    expired.reads.leases.retry_waiting()
     ((_, code, body),) = expired.ask()
     response = LeaseKeepAliveResponse.FromString(body)
     assert (code, response.ID, response.TTL) == (0, 5, 0)
@@ -518,12 +518,12 @@ def test_keep_alives_of_a_revoke_that_is_never_decided_do_not_pile_up(expired: R
     """As when the log is full: the front gives up after the request timeout, and its client asks again."""
     assert expired.ask(keep_alive(5)) == []
     expired.clock.now_s += TIMEOUT_S / 2
-    expired.reads.leases.retry()
+    expired.reads.leases.retry_waiting()
     assert expired.ask() == []
     expired.clock.now_s += TIMEOUT_S
-    expired.reads.leases.retry()
+    expired.reads.leases.retry_waiting()
     assert [(code, text) for _, code, text in expired.ask()] == [refused(errors.TIMEOUT)]
-    expired.reads.leases.retry()
+    expired.reads.leases.retry_waiting()
     assert expired.ask() == []
 
 
@@ -550,7 +550,7 @@ def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(
     under_test.fill(1000)
     sequence = FIRST_READ_SEQUENCE + 9
     read = pack_read(Op.RANGE_STREAM, sequence, get(b"k", b"l")[1], DEFERRABLE)
-    under_test.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+    under_test.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, read)))
     under_test.turn()
     under_test.clock.now_s += 2 * STREAM_VIEW_S
     under_test.turn()
@@ -566,7 +566,7 @@ def test_a_stream_without_credit_has_no_task_until_it_is_continued_or_cancelled(
 def large_values(under_test: ReadsUnderTest) -> ReadsUnderTest:
     """A small value at "j", and 20 of 512 KiB after it."""
     under_test.machine.store.put(PutRequest(key=b"j").SerializeToString())
-    under_test.fill(20, WHOLE_BYTES // 4)
+    under_test.fill(20, LARGE_REPLY_BYTES // 4)
     return under_test
 
 
@@ -578,7 +578,7 @@ def test_a_range_is_deferred_by_the_size_of_its_reply(large_values: ReadsUnderTe
         (RangeRequest(key=b"k", range_end=b"l", min_mod_revision=1000), 0),
     ):
         read = pack_read(Op.RANGE, FIRST_READ_SEQUENCE, request.SerializeToString(), DEFERRABLE)
-        large_values.reads.on_frame(unpack(pack(FRONT, Kind.READS, 0, read)))
+        large_values.reads.on_frame(unpack_frame(pack_frame(FRONT, Kind.READS, 0, read)))
         large_values.turn()
         assert [reply[1] for reply in large_values.taken()] == [code], request
 

@@ -55,8 +55,8 @@ class BackupsUnderTest:
             run_in_thread=aside,
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
-            took=lambda _seconds: None,
-            write=write,
+            on_duration=lambda _seconds: None,
+            start_export=write,
         )
 
     def answers(self) -> list[tuple[int, int, bool, str]]:
@@ -94,12 +94,12 @@ def read(path: str) -> Summary:
 def test_the_file_holds_the_store(machine: MachineUnderTest, tmp_path: Path) -> None:
     machine.execute(normal(puts(1)))
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
-    under_test.backups.ask(16, 1)
+    under_test.backups.request(16, 1)
     (front, number, is_made, path), *_ = under_test.answers()
     assert (front, number, is_made) == (16, 1, True)
     assert read(path).revision == machine.store.revision
     assert names(under_test.snap) == [Path(path).name]
-    assert not under_test.backups.busy
+    assert not under_test.backups.is_busy
 
 
 def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, tmp_path: Path) -> None:
@@ -112,12 +112,12 @@ def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, t
     machine.execute(normal(puts(1)))
     under_test = BackupsUnderTest(machine, tmp_path / "snap", write)
     before = machine.store.revision
-    under_test.backups.ask(16, 1)
+    under_test.backups.request(16, 1)
     assert under_test.backups.poll() == []
     wait_until(lambda: len(held) == 1, "the first to begin")
     machine.execute(normal(puts(2)))
-    under_test.backups.ask(16, 2)
-    under_test.backups.ask(17, 1)
+    under_test.backups.request(16, 2)
+    under_test.backups.request(17, 1)
     held[0].go_on.set()
     ((_, _, _, first),) = under_test.answers()
     assert read(first).revision == before
@@ -132,7 +132,7 @@ def test_those_who_ask_meanwhile_share_the_next_one(machine: MachineUnderTest, t
 def test_a_disk_without_room_is_left_alone(machine: MachineUnderTest, tmp_path: Path) -> None:
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
     under_test.free_bytes = 1 << 20
-    under_test.backups.ask(16, 1)
+    under_test.backups.request(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
     assert not is_made
     assert reason.startswith("cannot create a snapshot: the disk has 1048576 bytes left")
@@ -143,11 +143,11 @@ def test_no_snapshot_lacks_what_clients_have_read(machine: MachineUnderTest, tmp
     """The disk was full, and what was executed meanwhile is not written yet."""
     machine.store.put(PutRequest(key=b"k").SerializeToString())
     under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
-    under_test.backups.ask(16, 1)
+    under_test.backups.request(16, 1)
     ((*_, is_made, reason),) = under_test.answers()
     assert (is_made, reason) == (False, "cannot create a snapshot: no disk space to commit the latest writes")
     machine.commit()
-    under_test.backups.ask(16, 2)
+    under_test.backups.request(16, 2)
     ((*_, is_made, path),) = under_test.answers()
     assert is_made and read(path).revision == machine.store.revision
 
@@ -160,7 +160,7 @@ def test_a_member_that_stops_waits_for_no_file(machine: MachineUnderTest, tmp_pa
         return held[-1]
 
     under_test = BackupsUnderTest(machine, tmp_path / "snap", write)
-    under_test.backups.ask(16, 1)
+    under_test.backups.request(16, 1)
     assert under_test.backups.poll() == []
     wait_until(lambda: len(held) == 1, "it to begin")
     under_test.backups.close()

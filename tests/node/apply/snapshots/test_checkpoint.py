@@ -72,10 +72,10 @@ class CheckpointsUnderTest:
             str(snap),
             self.log.logger,
             run_in_thread=aside,
-            read=lambda path: self.read(path),
+            read_checkpoint=lambda path: self.read(path),
             now=iter(range(1000)).__next__,
             free_bytes=lambda: self.free_bytes,
-            took=self.took.append,
+            on_duration=self.took.append,
         )
 
     def answer(self) -> Answer:
@@ -95,10 +95,10 @@ def test_a_checkpoint_says_what_it_holds(machine: MachineUnderTest, tmp_path: Pa
     machine.execute(founding(), normal(puts(2)), normal(puts(3), term=7))
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     assert under_test.checkpoints.poll() is None
-    under_test.checkpoints.ask(4)
-    assert under_test.checkpoints.busy
+    under_test.checkpoints.request(4)
+    assert under_test.checkpoints.is_busy
     answer = under_test.answer()
-    assert not under_test.checkpoints.busy
+    assert not under_test.checkpoints.is_busy
     assert (answer.number, answer.index, answer.term) == (4, 3, 7)
     assert answer.text == str(tmp_path / "snap" / f"{OUTGOING}4")
     assert [member.ID for member in answer.state.members] == [member.ID for member in machine.membership.members()]
@@ -127,7 +127,7 @@ def test_writes_go_on_meanwhile(machine: MachineUnderTest, tmp_path: Path) -> No
     hashes = {1: hash_kv(machine)}
     seen = []
     for number in range(1, 4):
-        under_test.checkpoints.ask(number)
+        under_test.checkpoints.request(number)
         payload = None
         while payload is None:
             index = machine.machine.applied_index + 1
@@ -148,13 +148,13 @@ def test_inside_an_entry_it_is_one_of_the_entry_before(machine: MachineUnderTest
     """Whoever starts from it resumes inside the next entry, and ends up with the same store."""
     machine.execute(founding(), normal(puts(2)))
     big = normal(puts(3, count=200, size=1000))
-    machine.machine.load(frame(3, big))
+    machine.machine.load_frame(frame(3, big))
     assert not machine.machine.step()
     machine.commit()
     cursor = machine.machine.cursor
     assert 0 < cursor.requests_done < 200
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
-    under_test.checkpoints.ask(1)
+    under_test.checkpoints.request(1)
     answer = under_test.answer()
     assert (answer.index, answer.term) == (2, 2)
     while not machine.machine.step():
@@ -179,11 +179,11 @@ def test_asks_that_come_meanwhile_are_answered_by_the_newest(machine: MachineUnd
 
     under_test.read = read
     for number in (1, 2, 3):
-        under_test.checkpoints.ask(number)
+        under_test.checkpoints.request(number)
         assert under_test.checkpoints.poll() is None
     go_on.set()
     assert [under_test.answer().number for _ in range(2)] == [1, 3]
-    assert not under_test.checkpoints.busy
+    assert not under_test.checkpoints.is_busy
 
 
 def test_without_room_nothing_is_flushed(
@@ -193,7 +193,7 @@ def test_without_room_nothing_is_flushed(
     under_test = CheckpointsUnderTest(machine, tmp_path / "snap")
     under_test.free_bytes = RESERVE_BYTES
     monkeypatch.setattr(machine.database, "flush", lambda: pytest.fail("flushed"))
-    under_test.checkpoints.ask(1)
+    under_test.checkpoints.request(1)
     answer = under_test.answer()
     assert (answer.number, answer.index, answer.term) == (1, 0, 0)
     assert answer.text.startswith(f"the disk has {RESERVE_BYTES} bytes left")
@@ -211,7 +211,7 @@ def test_what_cannot_be_read_is_removed(machine: MachineUnderTest, tmp_path: Pat
         return read_in_subprocess(path)
 
     under_test.read = read
-    under_test.checkpoints.ask(9)
+    under_test.checkpoints.request(9)
     answer = under_test.answer()
     assert (answer.number, answer.index) == (9, 0)
     assert "MANIFEST-999999" in answer.text

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.mvcc.message import key_value, tombstone
-from kvorum.node.apply.mvcc.rows import mark
+from kvorum.node.apply.mvcc.message import encode_key_value, encode_tombstone
+from kvorum.node.apply.mvcc.rows import encode_revision_mark
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.etcd_export import write_backup
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
@@ -24,7 +24,7 @@ from kvorum.pb.rpc_pb2 import AlarmMember, AlarmType, PutRequest, RangeRequest, 
 from tests.node.apply.entries import IDENTITY, MachineUnderTest
 from tests.seeds import rounds
 
-KEEPS = (mark(2, 0), key_value(b"a", 2, 2, 1, b"1", 0))
+KEEPS = (encode_revision_mark(2, 0), encode_key_value(b"a", 2, 2, 1, b"1", 0))
 
 
 def imported(content: bytes, path: Path, bump_revision: int = 0) -> int:
@@ -56,10 +56,10 @@ def lease_row(lease_id: int, ttl_s: int, left_s: int = 0) -> Row:
     ("key", "lease", "reason"),
     [
         ([(b"short", KEEPS[1])], [], "has the invalid row b'short'"),
-        ([(mark(2, 0) + b"x", KEEPS[1])], [], "has the invalid row"),
-        ([(mark(2**63, 0), KEEPS[1])], [], "invalid revision 9223372036854775808"),
-        ([(mark(2, 0), b"\xff\xff")], [], "is not a KeyValue"),
-        ([(mark(2, 0), b"\x10\x02")], [], "does not start with a key"),
+        ([(encode_revision_mark(2, 0) + b"x", KEEPS[1])], [], "has the invalid row"),
+        ([(encode_revision_mark(2**63, 0), KEEPS[1])], [], "invalid revision 9223372036854775808"),
+        ([(encode_revision_mark(2, 0), b"\xff\xff")], [], "is not a KeyValue"),
+        ([(encode_revision_mark(2, 0), b"\x10\x02")], [], "does not start with a key"),
         ([KEEPS], [lease_row(7, 0)], "ID 7, TTL 0 s"),
         ([KEEPS], [(b"\0" * 8, lease_row(7, 5)[1])], "ID 7, TTL 5 s"),
     ],
@@ -75,7 +75,7 @@ def test_revisions_end(tmp_path: Path) -> None:
 
 
 def test_a_key_whose_lease_is_gone_stays_and_can_be_written(tmp_path: Path) -> None:
-    leased = (mark(3, 0), key_value(b"b", 3, 3, 1, b"1", 99))
+    leased = (encode_revision_mark(3, 0), encode_key_value(b"b", 3, 3, 1, b"1", 99))
     assert imported(content([KEEPS, leased]), tmp_path / "db") == 3
     store = Store.open(str(tmp_path / "db"), Lessor(), IDENTITY)
     store.put(PutRequest(key=b"b", value=b"2").SerializeToString())
@@ -86,8 +86,8 @@ def test_a_key_whose_lease_is_gone_stays_and_can_be_written(tmp_path: Path) -> N
 def test_a_revision_that_no_key_has(tmp_path: Path) -> None:
     """A restore that skips revisions leaves such a row: no range and no event shows it, compaction keeps it, and a
     snapshot has it again."""
-    skipped = (mark(1000, 0), b"")
-    file = content([KEEPS, skipped], meta=[(b"scheduledCompactRev", mark(1000, 0))])
+    skipped = (encode_revision_mark(1000, 0), b"")
+    file = content([KEEPS, skipped], meta=[(b"scheduledCompactRev", encode_revision_mark(1000, 0))])
     assert imported(file, tmp_path / "db") == 1000
     machine = MachineUnderTest(tmp_path / "db")
     store = machine.store
@@ -99,7 +99,7 @@ def test_a_revision_that_no_key_has(tmp_path: Path) -> None:
     assert store.history(1000, max_rows=10, max_bytes=1000) == ([], 1000)
     assert machine.request(PutRequest(key=b"a", value=b"2"))[0] == 0
     assert store.revision == 1001
-    assert [row for row in machine.database.committed(b"k", b"l") if row[0][1:9] == skipped[0][:8]] == [
+    assert [row for row in machine.database.scan_committed(b"k", b"l") if row[0][1:9] == skipped[0][:8]] == [
         (b"k" + skipped[0], b"")
     ]
     machine.close()
@@ -108,7 +108,7 @@ def test_a_revision_that_no_key_has(tmp_path: Path) -> None:
 def test_our_own_restore_leaves_the_same_row(tmp_path: Path) -> None:
     assert imported(content([KEEPS]), tmp_path / "db", 998) == 1000
     database = Database(str(tmp_path / "db"))
-    assert database.get(b"k" + mark(1000, 0)) == b""
+    assert database.get(b"k" + encode_revision_mark(1000, 0)) == b""
     database.close()
 
 
@@ -131,9 +131,13 @@ def test_alarms_stay_on(tmp_path: Path) -> None:
 
 
 WHOLE = content(
-    [KEEPS, (mark(3, 0) + b"t", tombstone(b"a")), (mark(4, 0), key_value(b"b", 4, 4, 1, b"1", 7))],
+    [
+        KEEPS,
+        (encode_revision_mark(3, 0) + b"t", encode_tombstone(b"a")),
+        (encode_revision_mark(4, 0), encode_key_value(b"b", 4, 4, 1, b"1", 7)),
+    ],
     [lease_row(7, 60)],
-    [(b"finishedCompactRev", mark(2, 0)), (b"scheduledCompactRev", mark(2, 0))],
+    [(b"finishedCompactRev", encode_revision_mark(2, 0)), (b"scheduledCompactRev", encode_revision_mark(2, 0))],
 )
 
 

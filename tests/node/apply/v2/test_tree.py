@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, buckets, write_store
+from kvorum.node.apply.snapshots.etcd_export import V2_BUCKET, cluster_buckets, write_store
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.v2 import accounts, listing, rows, window
 from kvorum.node.apply.v2.listing import Listing
@@ -65,7 +65,7 @@ class V2Member(Member):
         return flat(self.call(Action.GET, flags=RECURSIVE)[1]["node"])
 
     def rows(self, table=b"2"):
-        return list(self.database.scan(table, rows.end_of(table)))
+        return list(self.database.scan(table, rows.table_end(table)))
 
 
 def flat(node):
@@ -187,7 +187,7 @@ def test_removing_a_directory_and_each_sweep_write_a_bounded_number_of_rows(tree
         counts.append(written())
     assert len(counts) > 10 and max(counts) < 1100
     assert tree.state.index == index, "the old /d/1/1 is not the new one"
-    assert len(list(database.table(b"2"))) == 3 + window.WINDOW_INDEXES
+    assert len(list(database.scan_table(b"2"))) == 3 + window.WINDOW_INDEXES
 
 
 def test_nodes_expire_earliest_first(tree):
@@ -224,10 +224,10 @@ def test_the_window_is_limited_in_bytes(tree, monkeypatch):
     monkeypatch.setattr(window, "WINDOW_BYTES", 10_000)
     for number in range(20):
         tree.write(Request(Action.SET, b"/%d" % number, value=bytes(b"v" * 3000)))
-    assert len(list(tree._database.scan(rows.EVENTS, rows.end_of(rows.EVENTS)))) == 3
-    assert b'"/17"' in tree.window.first(b"", 21, recursive=True)
+    assert len(list(tree._database.scan(rows.EVENTS, rows.table_end(rows.EVENTS)))) == 3
+    assert b'"/17"' in tree.window.first_match(b"", 21, recursive=True)
     with pytest.raises(KeysError) as error:
-        tree.window.first(b"", 20, recursive=True)
+        tree.window.first_match(b"", 20, recursive=True)
     assert error.value.cause.endswith("[21/20]")
 
 
@@ -269,18 +269,18 @@ def test_a_backup_restores_the_same_rows_and_a_bump_clears_the_window(member, tm
             return closing(database)
 
         with restored("same") as database:
-            assert (list(database.table(b"2")), database.format) == (member.rows(), 6)
+            assert (list(database.scan_table(b"2")), database.format) == (member.rows(), 6)
         with restored("bumped", bump=1000) as database:
-            assert (Tree(database).state.index, Tree(database).window.oldest) == (1054, 1055)
+            assert (Tree(database).state.index, Tree(database).window.oldest_index) == (1054, 1055)
         with restored("replica", replica=1) as database:
-            assert not list(database.table(b"2"))
+            assert not list(database.scan_table(b"2"))
 
 
 @pytest.mark.parametrize("row", [b"m", b"n" + bytes(9), b"h\0\0", b"uroot", None])
 def test_a_damaged_bucket_is_rejected(member, tmp_path, row):
     member.call(Action.SET, b"/k")
     member.machine.commit()
-    found = {name: dict(part) for name, part in buckets(member.database)}
+    found = {name: dict(part) for name, part in cluster_buckets(member.database)}
     if row is None:
         del found[V2_BUCKET][b"m"]
     else:
@@ -315,7 +315,7 @@ def test_a_small_request_for_a_large_value_ends_the_slice(member, request_):
     member.call(Action.SET, b"/k", value=b"v" * 100_000)
     records = [pack_record(Op.V2_WRITE, v2.pack_request(request_, v2.GUEST))] * 20
     machine = member.machine
-    machine.load(frame(machine.applied_index + 1, normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, records))))
+    machine.load_frame(frame(machine.applied_index + 1, normal(pack_batch(FRONT, MEMBER, INCARNATION, 1, records))))
     assert [machine.step() for _ in records] == [False] * 19 + [True]
 
 
@@ -352,14 +352,14 @@ def test_summary_counts_hidden_nodes_up_to_a_limit_and_no_removed_ones(member, m
         member.call(Action.SET, path)
     member.call(Action.DELETE, b"/removed", flags=RECURSIVE)
     assert summary() == (3, False)
-    monkeypatch.setattr("kvorum.node.apply.v2.machine.COUNTED_NODES", 2)
+    monkeypatch.setattr("kvorum.node.apply.v2.machine.MAX_SUMMARY_NODES", 2)
     assert summary() == (2, True)
 
 
 @pytest.mark.parametrize("stuck", [0, 3])
 def test_listing_a_queue_scans_no_deleted_rows(member, monkeypatch, stuck):
-    scanned, deleted, committed = [], [], Database.committed
-    monkeypatch.setattr(Database, "committed", lambda self, *span: scanned.append(span) or committed(self, *span))
+    scanned, deleted, committed = [], [], Database.scan_committed
+    monkeypatch.setattr(Database, "scan_committed", lambda self, *span: scanned.append(span) or committed(self, *span))
     for number in range(50):
         job = member.call(Action.CREATE_IN_ORDER, b"/queue")[1]["node"]["key"].encode()
         scanned.clear()

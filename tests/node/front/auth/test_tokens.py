@@ -9,7 +9,7 @@ from kvorum.errors import Status
 from kvorum.node.front.auth import tokens
 from kvorum.node.front.auth.tokens import MemberTokens, NoTokens
 from kvorum.node.links.frames import HEADER_BYTES
-from kvorum.node.links.requests import READ, RECORD, REPLY, Op, batches
+from kvorum.node.links.requests import READ, RECORD, REPLY, Op, iter_batches
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.rpc_pb2 import AuthenticateResponse, AuthStatusResponse
 from tests.fakes import Clock
@@ -36,7 +36,7 @@ class Apply:
         """The same of what is to be logged."""
         (payload,) = self._sent
         self._sent.clear()
-        (batch,) = batches(payload)
+        (batch,) = iter_batches(payload)
         _, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
         return batch.first_sequence, op, payload[batch.records_at + RECORD.size :]
 

@@ -9,7 +9,7 @@ from kvorum.errors import Code, Status
 from kvorum.node.front.dispatch import calls as module
 from kvorum.node.front.dispatch.batching import LEAST_READS
 from kvorum.node.front.dispatch.calls import BATCH_BYTES, MAX_CHANGES
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     FIRST_CHANGE_SEQUENCE,
     FIRST_READ_SEQUENCE,
@@ -20,8 +20,8 @@ from kvorum.node.links.requests import (
     RECORD,
     REPLY,
     Op,
-    batches,
     is_urgent,
+    iter_batches,
     pack_batch,
     pack_record,
 )
@@ -68,7 +68,7 @@ class Harness:
 
     def answer(self, *replies: tuple[int, int, bytes]) -> None:
         body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
-        self.calls.on_replies(pack(Process.APPLY, Kind.REPLIES, 0, body))
+        self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, body))
 
 
 def test_the_requests_of_one_turn_travel_as_one_batch_that_names_the_first() -> None:
@@ -80,7 +80,7 @@ def test_the_requests_of_one_turn_travel_as_one_batch_that_names_the_first() -> 
         assert len(h.soon) == 1
         h.turn()
     assert [(process, kind) for process, kind, _ in h.sent] == [(Process.RAFT, Kind.PROPOSALS)] * 2
-    (first,), (second,) = [list(batches(payload)) for _, _, payload in h.sent]
+    (first,), (second,) = [list(iter_batches(payload)) for _, _, payload in h.sent]
     assert first[:5] == (ORIGIN, 2, MEMBER, INCARNATION, 1)
     assert second[:5] == (ORIGIN, 1, MEMBER, INCARNATION, 3)
     payload = h.sent[0][2]
@@ -118,7 +118,7 @@ def pieces(sequence: int, *given: bytes) -> list[bytes]:
     size = sum(map(len, given))
     at = [sum(map(len, given[:number])) for number in range(len(given))]
     return [
-        pack(Process.APPLY, Kind.PIECES, 0, PIECE.pack(sequence, size, start) + piece)
+        pack_frame(Process.APPLY, Kind.PIECES, 0, PIECE.pack(sequence, size, start) + piece)
         for start, piece in zip(at, given, strict=True)
     ]
 
@@ -202,9 +202,9 @@ def test_a_large_turn_is_cut_into_batches_below_the_size_of_an_entry() -> None:
     for _ in range(7):
         h.calls.propose(h.sink, 0, Op.PUT, body)
     h.turn()
-    sizes = [batch.size for _, _, payload in h.sent for batch in batches(payload)]
+    sizes = [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)]
     assert sizes == [3, 3, 1] or sizes == [2, 2, 2, 1]
-    assert next(b.first_sequence for _, _, p in h.sent for b in batches(p)) == 1
+    assert next(b.first_sequence for _, _, p in h.sent for b in iter_batches(p)) == 1
     h.answer(*[(n, 0, b"") for n in range(1, 8)])
     assert len(h.sink.said) == 7
     assert h.calls.proposal_bytes == 0
@@ -215,7 +215,7 @@ def test_a_request_larger_than_a_batch_travels_alone() -> None:
     for body in (b"a", b"x" * (BATCH_BYTES + 1), b"b"):
         h.calls.propose(h.sink, 0, Op.PUT, body)
     h.turn()
-    assert [batch.size for _, _, payload in h.sent for batch in batches(payload)] == [1, 1, 1]
+    assert [batch.size for _, _, payload in h.sent for batch in iter_batches(payload)] == [1, 1, 1]
 
 
 def test_more_than_the_bound_is_refused_and_lets_the_others_be() -> None:
@@ -240,7 +240,7 @@ def test_P5_what_is_urgent_travels_alone_and_has_room_when_others_have_none() ->
     h.turn()
     payloads = [payload for _, _, payload in h.sent]
     assert [is_urgent(payload) for payload in payloads] == [False, True, False]
-    assert [(batch.first_sequence, batch.size) for payload in payloads for batch in batches(payload)] == [
+    assert [(batch.first_sequence, batch.size) for payload in payloads for batch in iter_batches(payload)] == [
         (1, 1),
         (2, 1),
         (3, 1),
@@ -364,7 +364,7 @@ def test_answers_take_their_share_of_a_frame_exactly() -> None:
     h = Harness()
     h.calls.propose(h.sink, 1, Op.PUT, b"")
     h.turn()
-    frame = pack(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(1, 0, 0))
+    frame = pack_frame(Process.APPLY, Kind.REPLIES, 0, REPLY.pack(1, 0, 0))
     assert len(frame) == HEADER_BYTES + REPLY.size
     h.calls.on_replies(frame)
     assert h.sink.said == [(1, b"")]
@@ -385,7 +385,7 @@ def test_a_change_is_sent_at_once_in_a_batch_of_its_own() -> None:
         for i, (op, body) in enumerate([(Op.MEMBER_ADD, b"m"), (Op.MOVE_LEADER, b"l")])
     ]
     h.turn()
-    (batch,) = batches(h.sent[2][2])
+    (batch,) = iter_batches(h.sent[2][2])
     assert (batch.first_sequence, batch.size) == (1, 1)  # proposals leave no number out
     h.answer((FIRST_CHANGE_SEQUENCE + 1, 9, b"no"), (FIRST_CHANGE_SEQUENCE, 0, b"yes"))
     assert h.sink.said == [(3, 9, "no"), (2, b"yes")]

@@ -6,8 +6,8 @@ from kvorum import errors
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import lease_forwarding as module
 from kvorum.node.front.dispatch.lease_forwarding import REPEAT_S
-from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process, pack
-from kvorum.node.links.requests import ELSEWHERE, FIRST_FORWARD_SEQUENCE, LINEARIZABLE, READ, REPLY, Op
+from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process, pack_frame
+from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, LINEARIZABLE, NOT_LEADER, READ, REPLY, Op
 from tests.fakes import Sink
 from tests.node.front.calls import make_calls
 
@@ -65,7 +65,7 @@ class Harness:
         return found
 
     def answer(self, sequence: int, code: int = 0, body: bytes = b"") -> None:
-        self.calls.on_replies(pack(1, Kind.REPLIES, 0, REPLY.pack(sequence, len(body), code) + body))
+        self.calls.on_replies(pack_frame(1, Kind.REPLIES, 0, REPLY.pack(sequence, len(body), code) + body))
 
     def pass_s(self, seconds: float) -> None:
         self.now += seconds
@@ -157,11 +157,11 @@ def test_what_was_asked_where_nobody_leads_any_more_waits_a_little(h: Harness, l
     h.reads.on_leader(leader)
     h.ask(1)
     ((process, sequence, _),) = h.asked()
-    h.answer(sequence, ELSEWHERE)
+    h.answer(sequence, NOT_LEADER)
     assert h.said() == [] and h.asked() == []
     h.pass_s(0.1)
     assert [process for process, _, _ in h.asked()] == [process]
-    h.answer(sequence, ELSEWHERE)
+    h.answer(sequence, NOT_LEADER)
     h.reads.on_leader(THIRD)
     assert [process for process, _, _ in h.asked()] == [Process.RAFT]
 
@@ -202,5 +202,5 @@ def test_the_header_names_the_front_that_asks(h: Harness) -> None:
     h.reads.on_leader(OTHER)
     h.ask(1)
     h.turn()
-    frame = pack(FRONT, Kind.FORWARDS, 0, h.sent[0][2])
+    frame = pack_frame(FRONT, Kind.FORWARDS, 0, h.sent[0][2])
     assert FORWARD.unpack_from(frame, HEADER_BYTES) == (ME, 77, FRONT)

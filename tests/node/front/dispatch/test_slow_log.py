@@ -10,8 +10,8 @@ import pytest
 from google.protobuf.message import Message
 
 from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, Stats, stats_of
-from kvorum.node.links.frames import Kind, Process, pack
-from kvorum.node.links.request_text import KEY_BYTES, TEXT_CHARS, range_count, request_text
+from kvorum.node.links.frames import Kind, Process, pack_frame
+from kvorum.node.links.request_text import MAX_KEY_BYTES, MAX_TEXT_CHARS, format_request, range_count
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
 from kvorum.node.slow_log import LINES_PER_S, SlowLog
 from kvorum.pb.lock_pb2 import LockRequest
@@ -78,7 +78,7 @@ class Harness:
 
     def answer(self, *replies: tuple[int, int, bytes]) -> None:
         body = b"".join(REPLY.pack(sequence, len(text), code) + text for sequence, code, text in replies)
-        self.calls.on_replies(pack(Process.APPLY, Kind.REPLIES, 0, body))
+        self.calls.on_replies(pack_frame(Process.APPLY, Kind.REPLIES, 0, body))
 
     def methods(self) -> list[str]:
         """Those told since the last call."""
@@ -258,8 +258,8 @@ def test_the_count_of_a_range_is_read_from_its_end(count: int, more: bool) -> No
 
 def test_a_text_of_a_request_has_an_end() -> None:
     puts = [RequestOp(request_put=PutRequest(key=b"k" * 1_000_000)) for _ in range(10)]
-    text = request_text(TxnRequest(success=puts))
-    assert len(text) < TEXT_CHARS + KEY_BYTES + 100
+    text = format_request(TxnRequest(success=puts))
+    assert len(text) < MAX_TEXT_CHARS + MAX_KEY_BYTES + 100
     assert text.endswith(" ...")
 
 

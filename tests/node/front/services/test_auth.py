@@ -15,16 +15,16 @@ from kvorum.node.front.member import MAX_SEEN, Limits, Member
 from kvorum.node.front.services import auth, cluster, kv, lease
 from kvorum.node.links.frames import HEADER_BYTES, Kind
 from kvorum.node.links.requests import (
+    ACCESS_SEQUENCE,
     MAX_NAME_BYTES,
     MORE,
     READ,
     RECORD,
     REPLY,
-    USERS_SEQUENCE,
     AuthMethod,
     Op,
-    batches,
-    pack_refused,
+    iter_batches,
+    pack_rejected_user,
     pack_user,
 )
 from kvorum.pb import rpc_pb2 as rpc
@@ -83,7 +83,7 @@ class Front:
 
     def turn_users(self, on: bool) -> None:
         """Apply says so."""
-        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(USERS_SEQUENCE, 2, MORE) + bytes((on, 0)))
+        self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(ACCESS_SEQUENCE, 2, MORE) + bytes((on, 0)))
 
     def call(self, path: str, request: Message, **metadata: str) -> None:
         head = Head({name: (value,) for name, value in metadata.items()})
@@ -97,7 +97,7 @@ class Front:
             length, op, _, user_bytes, _ = READ.unpack_from(payload)
             at = READ.size
         else:
-            (batch,) = batches(payload)
+            (batch,) = iter_batches(payload)
             length, op, _, user_bytes = RECORD.unpack_from(payload, batch.records_at)
             at = batch.records_at + RECORD.size
         return op, payload[at : at + user_bytes], payload[at + user_bytes : at + length]
@@ -164,7 +164,7 @@ def test_a_call_waits_until_it_is_known_whose_token_it_has(front: Front) -> None
     assert front.sink.take() == [(5, *errors.INVALID_AUTH_TOKEN)]
     front.call(methods.RANGE, rpc.RangeRequest(), token="new")
     front.tokens.asked["new"](errors.INVALID_AUTH_TOKEN)
-    assert front.take()[1] == pack_refused(*errors.INVALID_AUTH_TOKEN), "apply looks at the fields first (A59)"
+    assert front.take()[1] == pack_rejected_user(*errors.INVALID_AUTH_TOKEN), "apply looks at the fields first (A59)"
 
 
 def test_a_call_whose_client_has_gone_meanwhile_is_dropped(front: Front) -> None:

@@ -12,9 +12,9 @@ from kvorum import API_VERSION, errors
 from kvorum.errors import Code
 from kvorum.node.front.member import GuardedHandler, Limits, Member
 from kvorum.node.front.services import cluster, maintenance
-from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack, unpack
+from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import LINEARIZABLE, READ, REPLY, Op
-from kvorum.node.links.state import TIMEOUT_S, StateQueries, answer
+from kvorum.node.links.state import TIMEOUT_S, StateQueries, state_response
 from kvorum.node.raft.changes import asked
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import (
@@ -231,8 +231,10 @@ def test_MA2_status_is_made_by_this_member_s_processes_alone(answering: set[int]
     states: dict[int, dict[str, Any]] = {Process.RAFT: RAFT, Process.APPLY: APPLY}
     for process, payload in front.asks:
         if process in answering:
-            asking = unpack(pack(Process.FRONT, Kind.STATE_ASK, 0, payload))
-            front.states.on_state(unpack(pack(process, Kind.STATE, 0, answer(asking, states[process]))))
+            asking = unpack_frame(pack_frame(Process.FRONT, Kind.STATE_REQUEST, 0, payload))
+            front.states.on_state(
+                unpack_frame(pack_frame(process, Kind.STATE, 0, state_response(asking, states[process])))
+            )
     front.clock.advance(TIMEOUT_S)
     if len(answering) == 2:
         assert front.sink.said == [(5, maintenance.status_response(RAFT, APPLY))]

@@ -23,8 +23,8 @@ from kvorum.node.front.services.snapshots import (
     Snapshots,
     close_in_thread,
 )
-from kvorum.node.links.frames import BACKUP, BACKUP_ASK
-from kvorum.node.links.requests import OWN
+from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
+from kvorum.node.links.requests import INTERNAL_USER
 from kvorum.pb.rpc_pb2 import SnapshotResponse
 from tests.fakes import Head, Stream
 
@@ -39,7 +39,7 @@ class FrontUnderTest:
         self.aside: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         self.service = Snapshots(
             self.member,
-            lambda payload: self.asked.extend(BACKUP_ASK.unpack(payload)[:1]),
+            lambda payload: self.asked.extend(BACKUP_REQUEST.unpack(payload)[:1]),
             lambda work, done: self.aside.append((work, done)),
             free=lambda file: self.aside.append((partial(os.close, file), lambda _: None)),
         )
@@ -188,5 +188,5 @@ def test_tenants_leave_slots_for_moves_and_for_the_cluster(front: FrontUnderTest
     greedy = keyspace()
     assert sum(is_admitted(greedy, 1) for _ in range(MAX_SNAPSHOTS)) == MAX_PER_KEYSPACE
     assert sum(is_admitted(keyspace(), 2) for _ in range(MAX_SNAPSHOTS)) == MAX_SNAPSHOTS - RESERVED - MAX_PER_KEYSPACE
-    assert sum(is_admitted(keyspace(), 3, OWN) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2
+    assert sum(is_admitted(keyspace(), 3, INTERNAL_USER) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2
     assert sum(is_admitted(front.member, 0) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2

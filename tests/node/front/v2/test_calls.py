@@ -21,7 +21,7 @@ class Front:
         request, caller = v2.unpack_request(body)
         if request.action == v2.Action.WATCH:
             sink.reply(token, v2.REPLY.pack(v2.WAITING, 1, 1) + b"\0")
-        elif caller.startswith(v2.PASSWORD + v2.proof(self.hash)):
+        elif caller.startswith(v2.PASSWORD + v2.password_proof(self.hash)):
             sink.reply(token, v2.REPLY.pack(200, 1, 1))
         else:
             sink.reply(token, v2.REPLY.pack(v2.CHECK_PASSWORD, 0, 0) + self.hash)

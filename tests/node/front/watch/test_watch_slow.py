@@ -50,7 +50,7 @@ def test_a_stream_that_nobody_reads_holds_one_delivery_past_its_mark(watches: in
     assert by_watch(read_all(world, client)) == dict.fromkeys(range(watches), wanted)
     at = world.put()
     assert by_watch(read_all(world, client)) == {number: [at] for number in range(watches)}
-    assert world.registry.watchers == 2 and world.registry.behind == 0
+    assert world.registry.watchers == 2 and world.registry.unsynced_count == 0
 
 
 def slow_catch_up(world: World, streams: int, watches: int) -> list[Client]:

@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 
 from kvorum.node import snapshot_files as places
-from kvorum.node.apply.host.snapshot_install import install, remove_outgoing
+from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.snapshot_files import DECIDED, RECEIVED, RECEIVING, Files, accept, decide, decided, place, settle
 
 OLD, NEW, NEWER = 5, 100, 200
@@ -86,7 +86,7 @@ class Member:
 
     def apply(self, files: Files) -> int:
         """Returns the index of the database that was opened."""
-        install(str(self.db), str(self.snap), files)
+        install_snapshot(str(self.db), str(self.snap), files)
         assert self.db.exists(), "a start without a database"
         return self.read(self.db)
 
@@ -226,7 +226,7 @@ def test_only_the_newest_of_several_is_installed(tmp_path: Path) -> None:
             member.write(Path(place(str(member.snap), index, DECIDED)), index)
         member.recorded = NEWER
         try:
-            install(str(member.db), str(member.snap), Faults(steps))
+            install_snapshot(str(member.db), str(member.snap), Faults(steps))
             break
         except Ended:
             steps += 1
@@ -268,7 +268,7 @@ def test_a_member_that_has_never_snapped_has_no_directory(tmp_path: Path) -> Non
     settle(nowhere, 0, files)
     remove_outgoing(nowhere, files)
     assert decided(nowhere, files) is None
-    assert install(str(tmp_path / "db"), nowhere, files) is None
+    assert install_snapshot(str(tmp_path / "db"), nowhere, files) is None
 
 
 @pytest.mark.parametrize("step", [accept, decide, places.refuse])

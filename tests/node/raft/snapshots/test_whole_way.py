@@ -41,10 +41,10 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
             str(tmp_path / "leader" / "snap"),
             Lines().logger,
             run_in_thread=aside,
-            read=read_in_subprocess,
+            read_checkpoint=read_in_subprocess,
             now=asyncio.get_running_loop().time,
             free_bytes=lambda: 1 << 40,
-            took=lambda _: None,
+            on_duration=lambda _: None,
         )
         hashes = {}
 
@@ -62,7 +62,7 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
         assert outgoing.snapshot(0.0, 0) is None
         number = outgoing.ask()
         assert number is not None
-        checkpoints.ask(number)
+        checkpoints.request(number)
         payload = None
         while payload is None:
             write()

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.guard import Authorizer
+from kvorum.node.apply.machine.auth.authorizer import Authorizer
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.links.requests import AuthMethod, Op, pack_user
 from kvorum.pb import rpc_pb2 as rpc
@@ -25,7 +25,7 @@ class Leases:
         return self.attached.get(lease_id, ())
 
     def has_keys_within(self, lease_id, ranges):
-        return ranges.hold_all(self.keys_of(lease_id))
+        return ranges.covers_all(self.keys_of(lease_id))
 
     def leases(self):
         return list(self.attached)

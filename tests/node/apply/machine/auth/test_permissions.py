@@ -26,14 +26,14 @@ def test_a_range_is_held_when_all_its_keys_are(granted, asked):
     inside = all(any(covers(*grant, key) for grant in granted) for key in ALL if covers(*asked, key))
     if asked[1] == FROM_KEY:  # keys beyond these letters count too
         inside = inside and any(end == FROM_KEY for _, end in granted)
-    assert Intervals(granted).hold(*asked) == inside
+    assert Intervals(granted).covers(*asked) == inside
     assert Intervals(granted).bounds_before(asked[0]) % 2 == any(covers(*grant, asked[0]) for grant in granted)
 
 
 @given(st.lists(RANGES, max_size=5), st.sets(KEYS, max_size=6))
 def test_keys_are_held_together_when_each_is(granted, keys):
     intervals = Intervals(granted)
-    assert intervals.hold_all(keys) == all(intervals.hold(key, b"") for key in keys)
+    assert intervals.covers_all(keys) == all(intervals.covers(key, b"") for key in keys)
 
 
 @given(
@@ -53,16 +53,16 @@ def test_the_keys_of_a_lease_are_known_to_be_held_until_another_is_attached(gran
             lessor.detach(key, 1)
             attached.remove(key)
         if who < 2:
-            assert lessor.has_keys_within(1, users[who]) == users[who].hold_all(attached)
+            assert lessor.has_keys_within(1, users[who]) == users[who].covers_all(attached)
 
 
 def test_the_keys_of_a_lease_are_not_looked_at_again():
     looks = []
 
     class Watched(Intervals):
-        def hold_all(self, keys):
+        def covers_all(self, keys):
             looks.append(len(keys))
-            return super().hold_all(keys)
+            return super().covers_all(keys)
 
     everything = Watched([(b"a", b"z")])
     lessor = Lessor()

@@ -32,8 +32,8 @@ def test_there_and_back_only_tokens_are_lost():
     buckets = to_backend(sorted(kept.rows.items()))
     again = AuthStore(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
     assert (again.enabled, again.revision) == (True, 5)
-    assert again.names() == kept.users.names()
-    assert again.permissions_of("r") == kept.users.permissions_of("r")
+    assert again.user_names() == kept.users.user_names()
+    assert again.role_permissions("r") == kept.users.role_permissions("r")
     again.check_login("root", b"h1")
     again.check_root(asks("root", 5, AuthMethod.LOGIN))
 

@@ -5,7 +5,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.users import AuthStore
-from kvorum.node.links.requests import OWN, AuthMethod, pack_refused, pack_user
+from kvorum.node.links.requests import INTERNAL_USER, AuthMethod, pack_rejected_user, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from kvorum.ranges import FROM_KEY
@@ -127,18 +127,18 @@ def test_root_is_protected_while_users_are_asked_for(kept, request_):
 
 def test_rights_follow_every_change(kept):
     users = kept.users
-    assert users.rights(asks("ann")).may_read(b"b")
+    assert users.permissions_for(asks("ann")).may_read(b"b")
     kept(grant("reader", WRITE, b"a", b"c"))
-    assert users.rights(asks("ann")).may_write(b"b")
-    assert not users.rights(asks("ann")).may_read(b"b"), "the same range is replaced"
+    assert users.permissions_for(asks("ann")).may_write(b"b")
+    assert not users.permissions_for(asks("ann")).may_read(b"b"), "the same range is replaced"
     kept(rpc.AuthRoleDeleteRequest(role="reader"))
-    assert not users.rights(asks("ann")).may_write(b"b")
+    assert not users.permissions_for(asks("ann")).may_write(b"b")
     assert list(users.roles_of("ann").roles) == []
     kept(rpc.AuthUserGrantRoleRequest(user="ann", role="root"))
-    assert users.rights(asks("ann")).may_write(b"\0", FROM_KEY)
+    assert users.permissions_for(asks("ann")).may_write(b"\0", FROM_KEY)
     kept(rpc.AuthUserDeleteRequest(name="ann"))
     with pytest.raises(ApiError):
-        users.rights(asks("ann"))
+        users.permissions_for(asks("ann"))
 
 
 def test_passwords(kept):
@@ -163,7 +163,7 @@ def test_passwords(kept):
 def outcome(users, who):
     """What somebody who may read b meets: nothing, or an error."""
     try:
-        assert users.rights(who).may_read(b"b")
+        assert users.permissions_for(who).may_read(b"b")
     except ApiError as error:
         return error.status
     return None
@@ -206,11 +206,11 @@ def test_a_signed_token_is_good_for_one_revision(kept):
     ("who", "for_keys", "for_root"),
     [
         (b"", errors.USER_EMPTY, errors.USER_EMPTY),
-        (OWN, None, None),
+        (INTERNAL_USER, None, None),
         (asks("root"), None, None),
         (asks("ann"), None, errors.PERMISSION_DENIED),
         (asks("nobody"), errors.PERMISSION_DENIED, errors.USER_NOT_FOUND),
-        (pack_refused(*errors.INVALID_AUTH_TOKEN), errors.INVALID_AUTH_TOKEN, errors.INVALID_AUTH_TOKEN),
+        (pack_rejected_user(*errors.INVALID_AUTH_TOKEN), errors.INVALID_AUTH_TOKEN, errors.INVALID_AUTH_TOKEN),
     ],
 )
 def test_who_may_read_and_who_is_root(kept, who, for_keys, for_root):
@@ -227,21 +227,21 @@ def test_answers_are_sorted(kept):
     kept(rpc.AuthRoleAddRequest(name="Z"))
     kept(rpc.AuthUserGrantRoleRequest(user="ann", role="Z"))
     kept(grant("reader", READ, b"Z"))
-    assert list(kept.users.names().users) == ["ann", "root"]
+    assert list(kept.users.user_names().users) == ["ann", "root"]
     assert list(kept.users.role_names().roles) == ["Z", "reader"]
     assert list(kept.users.roles_of("ann").roles) == ["Z", "reader"]
-    assert [p.key for p in kept.users.permissions_of("reader").perm] == [b"Z", b"a"]
+    assert [p.key for p in kept.users.role_permissions("reader").perm] == [b"Z", b"a"]
     kept(rpc.AuthRoleAddRequest(name="root"))
-    assert [(p.key, p.range_end) for p in kept.users.permissions_of("root").perm] == [(b"", FROM_KEY)]
+    assert [(p.key, p.range_end) for p in kept.users.role_permissions("root").perm] == [(b"", FROM_KEY)]
 
 
 def test_all_of_it_lies_in_the_rows(kept):
     kept(rpc.AuthEnableRequest())
     again = kept.reopened()
     assert (again.enabled, again.revision) == (True, 7)
-    assert again.names() == kept.users.names()
-    assert again.permissions_of("reader") == kept.users.permissions_of("reader")
+    assert again.user_names() == kept.users.user_names()
+    assert again.role_permissions("reader") == kept.users.role_permissions("reader")
     assert again.password_hash("ann") == b"h1"
-    assert again.rights(asks("ann")).may_read(b"a", b"c")
+    assert again.permissions_for(asks("ann")).may_read(b"a", b"c")
     again.execute(rpc.AuthDisableRequest())
     assert not again.enabled

@@ -5,13 +5,21 @@ from typing import Final, Protocol
 from kvorum.node.apply.mvcc import engine
 from kvorum.node.apply.mvcc.current import CurrentKeys, Entry
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Database
-from kvorum.node.apply.mvcc.deltas import Deltas
-from kvorum.node.apply.mvcc.message import deleted_key_value, key_value, tombstone
-from kvorum.node.apply.mvcc.pointers import POINTER, pointer, size_of
-from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, MARK_BYTES, TOMBSTONE, mark, skipped_rows, versions_of
+from kvorum.node.apply.mvcc.deltas import DeltaCache
+from kvorum.node.apply.mvcc.message import encode_deleted_key_value, encode_key_value, encode_tombstone
+from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, kv_size
+from kvorum.node.apply.mvcc.rows import (
+    CURRENT,
+    HISTORY,
+    MARK_BYTES,
+    TOMBSTONE,
+    encode_revision_mark,
+    skipped_rows,
+    versions_prefix,
+)
 from kvorum.pb.mvcc_pb2 import KeyValue
 
-# One change, as the watch process wants it: whether it is a deletion, the key, the KeyValue of the event, and the
+# One change, as the watch process needs it: whether it is a deletion, the key, the KeyValue of the event, and the
 # stored row before the whole transaction or None (see `Store.load_previous`). A plain tuple: every put makes one.
 Change = tuple[bool, bytes, bytes, bytes | None]
 # All changes of one revision, in order.
@@ -33,7 +41,7 @@ class Leases(Protocol):
         """Detaches a key from its lease."""
 
 
-class Keyspace:
+class MvccState:
     """The live keys and history of one database, including the uncommitted batch.
 
     `revision` is the last executed revision, `committed_revision` the last committed one. History up to
@@ -60,7 +68,7 @@ class Keyspace:
     ) -> None:
         self.database = database
         self.current = current
-        self.deltas = Deltas(database)
+        self.deltas = DeltaCache(database)
         self.leases = leases
         self.revision = database.position.revision
         self.committed_revision = self.revision
@@ -78,18 +86,20 @@ class Keyspace:
         else:
             replaced, create_revision, _, version, old_lease = previous
             version += 1
-            self.live_bytes -= size_of(replaced) if replaced[0] == POINTER else len(replaced)
-        stored = kv = key_value(key, create_revision, main, version, value, lease)
+            self.live_bytes -= kv_size(replaced) if replaced[0] == POINTER else len(replaced)
+        stored = kv = encode_key_value(key, create_revision, main, version, value, lease)
         size = len(kv)
-        revision_mark = mark(main, sub)
+        revision_mark = encode_revision_mark(main, sub)
         history_row = HISTORY + revision_mark
-        version_row = versions_of(key) + revision_mark
+        version_row = versions_prefix(key) + revision_mark
         database = self.database
         pending = database.pending
         if database.format >= POINTERS_FORMAT:
             pending[version_row] = size.to_bytes(4)
-            if size >= engine.LARGE_BYTES:
-                stored = pointer(history_row, size, key_value(key, create_revision, main, version, b"", lease))
+            if size >= engine.LARGE_VALUE_BYTES:
+                stored = encode_pointer(
+                    history_row, size, encode_key_value(key, create_revision, main, version, b"", lease)
+                )
         else:
             pending[version_row] = b""
         pending[history_row] = kv
@@ -110,41 +120,41 @@ class Keyspace:
     def delete(self, key: bytes, previous: Entry, main: int, sub: int) -> bytes:
         """Delete a live key at (main, sub), `previous` being its entry. Returns the KeyValue of the event."""
         self.current.delete(key)
-        revision_mark = mark(main, sub)
-        kv = tombstone(key)
+        revision_mark = encode_revision_mark(main, sub)
+        kv = encode_tombstone(key)
         pending = self.database.pending
         pending[HISTORY + revision_mark + TOMBSTONE] = kv
         pending[CURRENT + key] = None
-        version_row = versions_of(key) + revision_mark
+        version_row = versions_prefix(key) + revision_mark
         pending[version_row] = TOMBSTONE
-        self.live_bytes -= 1 + len(key) + size_of(previous[0])
+        self.live_bytes -= 1 + len(key) + kv_size(previous[0])
         self.history_bytes += len(kv) + len(version_row) + _HISTORY_KEY_BYTES + 2
         if previous[4]:
             self.leases.detach(key, previous[4])
-        return deleted_key_value(key, main)
+        return encode_deleted_key_value(key, main)
 
-    def make_permanent(self, key: bytes) -> None:
+    def detach_missing_lease(self, key: bytes) -> None:
         """Detaches a live key from a lease that does not exist, without a new revision."""
         entry = self.current.get(key)
         assert entry is not None
         stored, create_revision, mod_revision, version, lease = entry
-        kv = key_value(
+        kv = encode_key_value(
             key, create_revision, mod_revision, version, KeyValue.FromString(self.current.load(stored)).value, 0
         )
         self.database.pending[CURRENT + key] = kv
         self.current.replace(key, (kv, create_revision, mod_revision, version, 0))
-        self.live_bytes += len(kv) - size_of(stored)
+        self.live_bytes += len(kv) - kv_size(stored)
         self.leases.detach(key, lease)
 
-    def skip_to(self, revision: int) -> None:
+    def bump_revision_to(self, revision: int) -> None:
         """Raises the revision without a change of keys."""
-        rows = skipped_rows(mark(revision, 0))
+        rows = skipped_rows(encode_revision_mark(revision, 0))
         self.database.pending.update(dict.fromkeys(rows, b""))
         self.history_bytes += sum(map(len, rows))
         self.revision = revision
 
 
-def interval(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
+def key_interval(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """A request's key and range_end as [start, end), end None when open (behaviour.md P8)."""
     if not range_end:
         return key, key + b"\0"

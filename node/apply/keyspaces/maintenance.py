@@ -25,8 +25,8 @@ from kvorum.node.links.requests import ADDRESS
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.telemetry.log import Logger
 
-EXPIRY_KEYSPACES: Final = 64
-"""So many keyspaces propose revocations per loop iteration."""
+MAX_EXPIRING_KEYSPACES: Final = 64
+"""The maximum number of keyspaces that propose revocations in one loop iteration."""
 
 
 @dataclass(slots=True)
@@ -36,7 +36,7 @@ class _Retention:
     target: int | None = None
 
 
-class KeyspaceUpkeep:
+class KeyspaceMaintenance:
     """`new_compactor` paces one keyspace's compaction."""
 
     def __init__(
@@ -58,11 +58,11 @@ class KeyspaceUpkeep:
         self._now = now
         self.feeds = KeyspaceFeeds(named.by_id, links, now)
         self._purger = Purger(named.default.store.database, now, logger)
-        self._compactors: dict[NamedKeyspace, Compactor] = {}  # in turn
+        self._compactors: dict[NamedKeyspace, Compactor] = {}  # round robin
         self._next_slice_at = 0.0
         self._retentions: dict[NamedKeyspace, _Retention] = {}
-        self._leases: dict[NamedKeyspace, float] = {}  # `Lessor.due_s`
-        self._reign = (0, False)
+        self._lease_deadlines: dict[NamedKeyspace, float] = {}  # `Lessor.due_s`
+        self._term_and_primary = (0, False)
         self.reclaims = 0
         """Counts finished compactions and purges."""
         self.after_execution(now())
@@ -73,19 +73,19 @@ class KeyspaceUpkeep:
 
     def on_leadership(self, now: float) -> None:
         """Passes a new term, promotion or demotion on to all keyspaces."""
-        reign = (self._leadership.term, self._leadership.is_primary)
-        if reign != self._reign:
-            self._reign = reign
+        term_and_primary = (self._leadership.term, self._leadership.is_primary)
+        if term_and_primary != self._term_and_primary:
+            self._term_and_primary = term_and_primary
             for keyspace in self._named.by_id.values():
                 keyspace.store.follow_term(self._named.default.store)
-                self._time_leases(keyspace, now)
+                self._update_lease_deadline(keyspace, now)
 
     def after_execution(self, now: float) -> bool:
-        """Follows up on the executed requests. Returns whether `run` has new work."""
+        """Follows up on the executed requests. Returns whether `run_slice` has new work."""
         named = self._named
         has_work = bool(named.changed)
         for keyspace in named.changed:
-            self._on_entry(keyspace, now)
+            self._on_catalog_change(keyspace, now)
         named.changed.clear()
         for keyspace in named.touched:
             store = keyspace.store
@@ -93,8 +93,8 @@ class KeyspaceUpkeep:
             self._metrics.on_events(events)
             self.feeds.on_events(keyspace, events)
             if keyspace.lessor.due_s != inf:
-                self._time_leases(keyspace, now)
-            if not store.compaction.idle and (keyspace.compaction_waiters or keyspace not in self._compactors):
+                self._update_lease_deadline(keyspace, now)
+            if not store.compaction.is_idle and (keyspace.compaction_waiters or keyspace not in self._compactors):
                 self._start_compaction(keyspace)
                 has_work = True
             if self._leadership.is_primary and 0 < keyspace.quota_bytes <= keyspace.used_bytes:
@@ -102,24 +102,24 @@ class KeyspaceUpkeep:
         named.touched.clear()
         return has_work
 
-    def _on_entry(self, keyspace: NamedKeyspace, now: float) -> None:
+    def _on_catalog_change(self, keyspace: NamedKeyspace, now: float) -> None:
         if keyspace.is_deleted:
             self._start_compaction(keyspace)
             self._compactors.pop(keyspace).abandon()
             self._retentions.pop(keyspace, None)
-            self._leases.pop(keyspace, None)
+            self._lease_deadlines.pop(keyspace, None)
             self.feeds.on_deleted(keyspace.id)
             self._purger.queue.append(keyspace.id)
             return
         self._named.touched[keyspace] = None
-        self._time_leases(keyspace, now)
+        self._update_lease_deadline(keyspace, now)
         settings = keyspace.replica.entry.settings
-        seconds, revisions = wanted = (settings.retention_seconds, settings.retention_revisions)
-        if not any(wanted) or keyspace.replica.rejection is not None:
+        seconds, revisions = retention = (settings.retention_seconds, settings.retention_revisions)
+        if not any(retention) or keyspace.replica.rejection is not None:
             self._retentions.pop(keyspace, None)
-        elif keyspace not in self._retentions or self._retentions[keyspace].settings != wanted:
+        elif keyspace not in self._retentions or self._retentions[keyspace].settings != retention:
             policy = PeriodicCompactor(seconds, now) if seconds else RevisionCompactor(revisions, now)
-            self._retentions[keyspace] = _Retention(wanted, policy)
+            self._retentions[keyspace] = _Retention(retention, policy)
 
     def _raise_no_space(self, keyspace: NamedKeyspace, now: float) -> None:
         if not keyspace.alarms.active(AlarmType.NOSPACE):
@@ -130,26 +130,26 @@ class KeyspaceUpkeep:
 
     # leases
 
-    def _time_leases(self, keyspace: NamedKeyspace, now: float) -> None:
-        keyspace.lessor.turn(now)
-        self._leases.pop(keyspace, None)
+    def _update_lease_deadline(self, keyspace: NamedKeyspace, now: float) -> None:
+        keyspace.lessor.advance_clock(now)
+        self._lease_deadlines.pop(keyspace, None)
         if (due_s := keyspace.lessor.due_s) != inf:
-            self._leases[keyspace] = due_s
+            self._lease_deadlines[keyspace] = due_s
 
     def expire_leases(self, now: float) -> None:
         """Proposes the revocations and checkpoints that are due. Their responses trigger the next call."""
         for keyspace in self._named.renewed:
             if not keyspace.is_deleted:
-                self._time_leases(keyspace, now)
+                self._update_lease_deadline(keyspace, now)
         self._named.renewed.clear()
         lease_time = self._named.default.lessor.lease_time()
-        left = EXPIRY_KEYSPACES
-        for keyspace in [keyspace for keyspace, due_s in self._leases.items() if due_s <= lease_time]:
-            expired = self._proposals.expire(keyspace.lessor, now, keyspace.address)
+        budget = MAX_EXPIRING_KEYSPACES
+        for keyspace in [keyspace for keyspace, due_s in self._lease_deadlines.items() if due_s <= lease_time]:
+            expired = self._proposals.expire_leases(keyspace.lessor, now, keyspace.address)
             self._metrics.expired_leases += expired
-            self._time_leases(keyspace, now)
-            left -= expired > 0
-            if not left:
+            self._update_lease_deadline(keyspace, now)
+            budget -= expired > 0
+            if not budget:
                 break
 
     # compaction
@@ -158,34 +158,34 @@ class KeyspaceUpkeep:
         if keyspace not in self._compactors:
             self._compactors[keyspace] = self._new_compactor(keyspace.store.compaction)
         for waiter in keyspace.compaction_waiters:
-            self._compactors[keyspace].wait(*waiter)
+            self._compactors[keyspace].add_waiter(*waiter)
         keyspace.compaction_waiters.clear()
 
     @property
     def due_at(self) -> float:
-        """When `run` has work."""
+        """When `run_slice` has work."""
         if not self._compactors:
             return self._purger.due_at
         return min(self._purger.due_at, self._next_slice_at)
 
-    def run(self) -> None:
+    def run_slice(self) -> None:
         """A slice of a purge, and one of the next keyspace's compaction. All compactions share one pace."""
         self.reclaims += self._purger.run()
         if self._compactors and self._now() >= self._next_slice_at:
             keyspace = next(iter(self._compactors))
             compactor = self._compactors.pop(keyspace)
-            compactor.run()
+            compactor.run_slice()
             if (due_at := compactor.due_at) is not None:
                 self._compactors[keyspace] = compactor
                 self._next_slice_at = due_at
-            self.reclaims += keyspace.store.compaction.idle
+            self.reclaims += keyspace.store.compaction.is_idle
 
     def tick(self, now: float) -> None:
         """Auto-compaction: every member keeps the schedules, and the leader proposes."""
         for keyspace, retention in self._retentions.items():
-            state = keyspace.store.keyspace
+            state = keyspace.store.mvcc
             if retention.target is not None and retention.target <= state.compacted_revision:
-                retention.policy.done(now, retention.target)
+                retention.policy.on_compacted(now, retention.target)
                 retention.target = None
             if (target := retention.policy.tick(now, state.revision)) is not None:
                 retention.target = target

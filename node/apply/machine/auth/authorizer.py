@@ -1,0 +1,215 @@
+"""RBAC authorization of requests in the apply process while authentication is enabled (A21 to A38).
+
+Permissions are evaluated when the request executes, identically on every member. Field validation comes first (A59).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, Protocol
+
+from kvorum import errors
+from kvorum.errors import ApiError
+from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
+from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.check import check_range
+from kvorum.node.guarded_txn import guarded_put
+from kvorum.node.links.requests import Op
+from kvorum.pb.rpc_pb2 import (
+    AlarmRequest,
+    AuthRoleGetRequest,
+    AuthUserGetRequest,
+    DeleteRangeRequest,
+    LeaseKeepAliveRequest,
+    LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
+
+Check = Callable[[bytes, bytes], object]
+"""Takes the packed user and the request body. Raises ApiError."""
+
+ROOT_ONLY: Final = (
+    *(Op.COMPACT, Op.HASH, Op.HASH_KV, Op.DEFRAGMENT, Op.DOWNGRADE, Op.DOWNGRADE_VALIDATE, Op.IS_ROOT),
+    *(Op.AUTH_ENABLE, Op.AUTH_DISABLE, Op.USER_ADD, Op.USER_DELETE, Op.USER_CHANGE_PASSWORD, Op.USER_LIST),
+    *(Op.USER_GRANT_ROLE, Op.USER_REVOKE_ROLE, Op.ROLE_ADD, Op.ROLE_DELETE, Op.ROLE_LIST),
+    *(Op.ROLE_GRANT_PERMISSION, Op.ROLE_REVOKE_PERMISSION),
+    *(Op.CATALOG_CHANGE, Op.REPLICATE, Op.RETIRE_ALL, Op.DESCRIBE, Op.LEADER_BARRIER),
+    *(Op.KEYSPACE_CREATE, Op.KEYSPACE_STAGE, Op.KEYSPACE_REPLACE, Op.KEYSPACE_LIST, Op.COMPACTION_HASHES),
+)
+ANY_USER: Final = (Op.LEASE_GRANT, Op.MEMBER_LIST, Op.IS_USER)
+UNCHECKED: Final = (
+    *(Op.STREAM_CREDIT, Op.ACCESS),  # internal to the front
+    *(Op.AUTHENTICATE, Op.AUTH_STATUS, Op.PASSWORD, Op.TOKEN),  # precede authentication (A36, A58)
+    *(Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT),  # internal to members
+    *(Op.V2_WRITE, Op.V2_OVERWRITE),  # v2 has users of its own
+    # already checked by IS_ROOT
+    *(Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE, Op.MOVE_LEADER),
+)
+
+
+class LeaseKeys(Protocol):
+    """The part of the lessor that permission checks need."""
+
+    def keys_of(self, lease_id: int) -> Collection[bytes]:
+        """The keys attached to a lease; none when there is no such lease."""
+
+    def has_keys_within(self, lease_id: int, ranges: Intervals) -> bool:
+        """Whether all keys attached to a lease are within these ranges."""
+
+    def leases(self) -> Iterable[int]:
+        """All lease IDs."""
+
+
+class Authorizer:
+    """The permission checker for client requests. An operation without a check of its own requires root."""
+
+    def __init__(self, users: AuthStore, leases: LeaseKeys) -> None:
+        self._users = users
+        self._leases = leases
+        self._checks: dict[int, Check] = {
+            Op.PUT: self._check_put_body,
+            Op.RANGE: self._check_range,
+            Op.RANGE_STREAM: self._check_range,
+            Op.MAY_READ: self._check_range,
+            Op.DELETE_RANGE: lambda caller, body: self._check_delete(
+                users.permissions_for(caller), DeleteRangeRequest.FromString(body)
+            ),
+            Op.TXN: self._check_txn_body,
+            Op.TXN_READ: self._check_read_only_txn,
+            Op.LEASE_REVOKE: lambda caller, body: self._check_lease_write(
+                caller, LeaseRevokeRequest.FromString(body).ID
+            ),
+            Op.LEASE_KEEP_ALIVE: lambda caller, body: self._check_lease_write(
+                caller, LeaseKeepAliveRequest.FromString(body).ID
+            ),
+            Op.LEASE_TIME_TO_LIVE: self._check_time_to_live,
+            Op.LEASE_LEASES: lambda caller, _body: self._check_lease_keys_readable(caller, leases.leases()),
+            Op.ALARM: self._check_alarm,
+            Op.USER_GET: self._check_user_get,
+            Op.ROLE_GET: self._check_role_get,
+            **{op: lambda caller, _body: users.check_root(caller) for op in ROOT_ONLY},
+            **{op: lambda caller, _body: users.check_user(caller) for op in ANY_USER},
+            **{op: lambda _caller, _body: None for op in UNCHECKED},
+        }
+
+    def close(self) -> None:
+        """Breaks the reference cycles, because the apply process disables the garbage collector."""
+        self._checks.clear()
+
+    def check(self, op: int, caller: bytes, body: bytes) -> None:
+        """`caller` is the caller (`pack_user`), or empty. Raises DecodeError and ApiError."""
+        check = self._checks.get(op)
+        if check is None:
+            self._users.check_root(caller)
+        else:
+            check(caller, body)
+
+    # keys
+
+    def _check_range(self, caller: bytes, body: bytes) -> None:
+        request = RangeRequest.FromString(body)
+        check_range(request)
+        permissions = self._users.permissions_for(caller)
+        if permissions.has_future_revision:
+            raise ApiError(errors.AUTH_OLD_REVISION)
+        _require_permission(permissions.may_read(request.key, request.range_end))
+
+    def _check_put_body(self, caller: bytes, body: bytes) -> None:
+        self.check_put(self._users.permissions_for(caller), PutRequest.FromString(body))
+
+    def check_put(self, permissions: Permissions, request: PutRequest) -> None:
+        """Raises PermissionDenied."""
+        key = request.key
+        if not permissions.write_parity(key) & 1:
+            raise ApiError(errors.PERMISSION_DENIED)
+        if request.prev_kv:
+            _require_permission(permissions.may_read(key))
+        if request.lease:
+            _require_permission(permissions.is_root or self._leases.has_keys_within(request.lease, permissions.write))
+
+    def _check_delete(self, permissions: Permissions, request: DeleteRangeRequest) -> None:
+        _require_permission(permissions.may_write(request.key, request.range_end))
+        if request.prev_kv:
+            _require_permission(permissions.may_read(request.key, request.range_end))
+
+    def _check_txn_body(self, caller: bytes, body: bytes) -> None:
+        if caller:
+            self._users.check_user(caller)
+        if (fields := guarded_put(body)) is not None:
+            key, _, _, lease = fields
+            permissions = self._users.permissions_for(caller)
+            if not lease and permissions.write_parity(key) & permissions.read_parity(key) & 1:
+                return
+        self._check_txn(caller, TxnRequest.FromString(body))
+
+    def _check_read_only_txn(self, caller: bytes, body: bytes) -> None:
+        self._check_txn_body(caller, body)
+        if caller and self._users.permissions_for(caller).has_future_revision:
+            raise ApiError(errors.AUTH_OLD_REVISION)
+
+    def _check_txn(self, caller: bytes, request: TxnRequest) -> None:
+        for compare in request.compare:
+            _require_permission(self._users.permissions_for(caller).may_read(compare.key, compare.range_end))
+        for branch in (request.success, request.failure):
+            for operation in branch:
+                self._check_operation(caller, operation)
+
+    def _check_operation(self, caller: bytes, operation: RequestOp) -> None:
+        match operation.WhichOneof("request"):
+            case "request_put":
+                self.check_put(self._users.permissions_for(caller), operation.request_put)
+            case "request_range":
+                range_request = operation.request_range
+                _require_permission(
+                    self._users.permissions_for(caller).may_read(range_request.key, range_request.range_end)
+                )
+            case "request_delete_range":
+                self._check_delete(self._users.permissions_for(caller), operation.request_delete_range)
+            case "request_txn":
+                self._check_txn(caller, operation.request_txn)
+
+    # leases
+
+    def _check_lease_write(self, caller: bytes, lease_id: int) -> None:
+        self._users.check_user(caller)
+        if self._leases.keys_of(lease_id):
+            permissions = self._users.permissions_for(caller)
+            _require_permission(permissions.is_root or self._leases.has_keys_within(lease_id, permissions.write))
+
+    def _check_time_to_live(self, caller: bytes, body: bytes) -> None:
+        request = LeaseTimeToLiveRequest.FromString(body)
+        self._check_lease_keys_readable(caller, (request.ID,) if request.keys else ())
+
+    def _check_lease_keys_readable(self, caller: bytes, lease_ids: Iterable[int]) -> None:
+        self._users.check_user(caller)
+        for lease_id in lease_ids:
+            if self._leases.keys_of(lease_id):
+                permissions = self._users.permissions_for(caller)
+                if permissions.is_root:
+                    return
+                _require_permission(self._leases.has_keys_within(lease_id, permissions.read))
+
+    # other requests
+
+    def _check_alarm(self, caller: bytes, body: bytes) -> None:
+        if AlarmRequest.FromString(body).action == AlarmRequest.GET:
+            self._users.check_user(caller)
+        else:
+            self._users.check_root(caller)
+
+    def _check_user_get(self, caller: bytes, body: bytes) -> None:
+        if self._users.check_user(caller) != AuthUserGetRequest.FromString(body).name:
+            self._users.check_root(caller)
+
+    def _check_role_get(self, caller: bytes, body: bytes) -> None:
+        if not self._users.has_role(self._users.check_user(caller), AuthRoleGetRequest.FromString(body).role):
+            self._users.check_root(caller)
+
+
+def _require_permission(allowed: bool) -> None:
+    if not allowed:
+        raise ApiError(errors.PERMISSION_DENIED)
