@@ -25,7 +25,7 @@ class Sink:
     def reply(self, token: int, message: bytes) -> None:
         self.said.append((token, message))
 
-    def part(self, token: int, message: bytes) -> None:
+    def partial_reply(self, token: int, message: bytes) -> None:
         self.said.append(("part", token, message))
 
     def fail(self, token: int, code: int, text: str) -> None:

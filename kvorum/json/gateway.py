@@ -229,7 +229,7 @@ class JsonCall:
                 self._served.count_failed(code)
             refuse(self._request, code, text)
 
-    def when_gone(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
         """See WaitingSink."""
         self._gone = gone
         self._request.exchange.on_disconnect = self._on_disconnect

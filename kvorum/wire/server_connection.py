@@ -204,7 +204,7 @@ class ServerConnection(KeepaliveConnection):
         self.end_stream(call, code, text, False)
         return True
 
-    def when_gone(self, stream_id: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, stream_id: int, gone: Callable[[], None]) -> None:
         """Calls `gone()` if this newly received unary call is cancelled, expires or is lost before its response."""
         self.streams[stream_id].gone = gone
 

@@ -127,7 +127,7 @@ class Pipeline:
         self.registry.run_once(0.0)
         t2 = clock()
         for payload in self.delivered:
-            self.front.on_deliveries(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload), is_alone=True)
+            self.front.on_deliveries(pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload), is_only_frame=True)
         self.delivered.clear()
         for callback in self.soon:
             callback()

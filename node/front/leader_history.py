@@ -39,12 +39,12 @@ class LeaderHistory:
             self._lost_at = now
         self.leader = leader
 
-    def check(self) -> bool:
+    def check_leaderless(self) -> bool:
         """Returns whether to close `hasleader` streams (WP11). Call it once per election timeout."""
         self._leaderless_checks = 0 if self.leader else self._leaderless_checks + 1
         return self._leaderless_checks == LEADERLESS_CHECKS
 
-    def why_late(self, sent_at: float) -> Status:
+    def timeout_error(self, sent_at: float) -> Status:
         """The error for a proposal sent at `sent_at` that has timed out (P11, P12)."""
         if not self.leader and self._lost_at <= sent_at:
             return NEVER_PROPOSED

@@ -14,7 +14,7 @@ from kvorum.node.links.requests import MAX_NAME_BYTES, AuthMethod, Op, pack_reje
 from kvorum.wire.routes import CancelReason
 
 
-class AnyHead(Protocol):
+class CallHeaders(Protocol):
     """A call's decoded headers, from gRPC or the JSON gateway."""
 
     @property
@@ -31,16 +31,16 @@ class Caller(NamedTuple):
     """The user and auth revision (`pack_user`), or empty. Apply checks permissions."""
     token: str | None = None
     common_name: str | None = None
-    """The client certificate's CN. Streams resolve these credentials for each message: see `identify`."""
+    """The client certificate's CN. Streams resolve these credentials for each message: see `resolve_user`."""
 
 
-ANYONE: Final = Caller()
+ANONYMOUS: Final = Caller()
 
 MAX_CALLERS: Final = 10_000
 
 
 @lru_cache(MAX_CALLERS)
-def caller_of(user: bytes, needs_leader: bool) -> Caller:
+def cached_caller(user: bytes, needs_leader: bool) -> Caller:
     """A cached Caller for this user; creating one per call would cost 2% of a get."""
     return Caller(needs_leader, user)
 
@@ -57,43 +57,41 @@ class CachedMetadata(NamedTuple):
     """The key in `requests_by_version`."""
 
 
-MAX_SEEN: Final = 1000
+MAX_CACHED_METADATA: Final = 1000
 """Size of the metadata cache; each entry has at most 64 KiB."""
 
 
-class TokenOwners(Protocol):
+class TokenResolver(Protocol):
     """Resolves tokens to users: see `kvorum.node.front.auth.tokens`."""
 
     epoch: int
 
-    def find(self, text: str) -> bytes | None:
+    def cached_user(self, token: str) -> bytes | None:
         """The token's packed user, if cached."""
 
-    def ask(self, text: str, done: Callable[[bytes | errors.Status], None]) -> None:
-        """Resolves a token; may call `done` synchronously."""
+    def resolve(self, token: str, on_done: Callable[[bytes | errors.Status], None]) -> None:
+        """Resolves a token; may call `on_done` synchronously."""
 
 
-class NoTokenOwners:
-    """A TokenOwners that rejects every token."""
+class RejectAllTokens:
+    """A TokenResolver that rejects every token."""
 
     epoch = 0
 
-    def find(self, _text: str) -> bytes | None:
-        """See TokenOwners."""
+    def cached_user(self, _token: str) -> bytes | None:
         return None
 
-    def ask(self, _text: str, done: Callable[[bytes | errors.Status], None]) -> None:
-        """See TokenOwners."""
-        done(errors.INVALID_AUTH_TOKEN)
+    def resolve(self, _token: str, on_done: Callable[[bytes | errors.Status], None]) -> None:
+        on_done(errors.INVALID_AUTH_TOKEN)
 
 
 Handler = Callable[[Sink, int, Caller, bytes], None]
 """(sink, token, caller, message): responds to `token` exactly once, now or later."""
 
-Refused = Callable[[int, str], object]
+RejectionCallback = Callable[[int, str], object]
 """Receives the gRPC code and text of a rejection."""
 
-GuardedHandler = Callable[[Sink, int, AnyHead, bytes], None]
+UnaryHandler = Callable[[Sink, int, CallHeaders, bytes], None]
 """The handler that gRPC and the JSON gateway call; its guard derives a Caller from the headers."""
 
 
@@ -137,8 +135,8 @@ class Member:
     is_learner: bool = False
     members: frozenset[int] = frozenset()
     """The IDs of all members, as of the applied index."""
-    tokens: TokenOwners = field(default_factory=NoTokenOwners)
-    knows_certificates: bool = False
+    tokens: TokenResolver = field(default_factory=RejectAllTokens)
+    client_cert_auth: bool = False
     """Whether a client certificate's CN authenticates a user (A55)."""
     streams: dict[Stoppable, None] = field(default_factory=dict)
     """Open streams to close at shutdown. The Watch service tracks its own."""
@@ -146,14 +144,14 @@ class Member:
     """Open `hasleader` streams, again without watches."""
     requests_by_version: dict[tuple[str, str], int] = field(default_factory=dict)
     """Counts for etcd_server_client_requests_total: (client API version, kind of call) -> calls."""
-    seen: dict[tuple[int, str | None], CachedMetadata] = field(default_factory=dict)
+    metadata_cache: dict[tuple[int, str | None], CachedMetadata] = field(default_factory=dict)
     """By the `id` of the metadata and the certificate's common name, so that a caller is identified only once."""
     stream_failures: dict[tuple[str, str], int] = field(
-        default_factory=lambda: {(api, way): 0 for api in (WATCH, KEEP_ALIVE) for way in (RECEIVE, SEND)}
+        default_factory=lambda: {(api, direction): 0 for api in (WATCH, KEEP_ALIVE) for direction in (RECEIVE, SEND)}
     )
     """Counts for etcd_network_server_stream_failures_total: (service, direction) -> streams."""
 
-    def count_stream_end(self, api: str, reason: CancelReason | None) -> None:
+    def count_stream_failure(self, api: str, reason: CancelReason | None) -> None:
         """Counts a stream that closed before its handler closed it. A client leaving is not a failure."""
         if reason is CancelReason.FAULT:
             self.stream_failures[api, RECEIVE] += 1
@@ -161,30 +159,29 @@ class Member:
             self.stream_failures[api, SEND] += 1
 
 
-LOGGED_OVERHEAD_BYTES: Final = 18
+PROPOSAL_OVERHEAD_BYTES: Final = 18
 """The overhead of etcd's internal request, which counts toward the size limit (P3)."""
 
 
-def too_large(limits: Limits, body: bytes) -> bool:
-    """Whether a proposal exceeds the request size limit."""
-    return len(body) + LOGGED_OVERHEAD_BYTES > limits.max_request_bytes
+def is_too_large(limits: Limits, body: bytes) -> bool:
+    return len(body) + PROPOSAL_OVERHEAD_BYTES > limits.max_request_bytes
 
 
-def admit(member: Member, head: AnyHead, kind: str) -> Caller | errors.Status:
+def check_metadata(member: Member, head: CallHeaders, kind: str) -> Caller | errors.Status:
     """The metadata checks that precede most others (P1). Returns the caller or an error."""
     metadata = head.metadata
-    caller = ANYONE
+    caller = ANONYMOUS
     version = "unknown"
     if metadata:
-        given = metadata.get("client-api-version")
-        if given:
-            first = given[0]
+        values = metadata.get("client-api-version")
+        if values:
+            first = values[0]
             try:
                 version = first.decode() if isinstance(first, bytes) else first.encode().decode()
             except UnicodeError:  # invalid UTF-8 arrives as surrogates
                 return errors.INVALID_CLIENT_API_VERSION
-        wanted = metadata.get("hasleader")
-        if wanted is not None and wanted[0] == "true":
+        has_leader = metadata.get("hasleader")
+        if has_leader is not None and has_leader[0] == "true":
             if not member.leader and not member.is_changing_leader:
                 return errors.NO_LEADER
             caller = _WITH_LEADER
@@ -201,42 +198,42 @@ MAX_CLIENT_VERSIONS: Final = 100
 """Clients control this label, so its cardinality needs a limit."""
 
 
-def guarded(
+def with_admission(
     member: Member, handler: Handler, learner_serves: Callable[[bytes], bool] = lambda _message: False
-) -> GuardedHandler:
+) -> UnaryHandler:
     """Wraps a unary handler in the admission checks. `learner_serves` selects what a learner serves (M25)."""
 
-    def handle(sink: Sink, token: int, head: AnyHead, message: bytes) -> None:
+    def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
             sink.fail(token, *errors.NOT_SUPPORTED_FOR_LEARNER)
             return
-        if member.calls.with_users:
-            said = member.seen.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
+        if member.calls.auth_enabled:
+            cached = member.metadata_cache.get((id(head.metadata), getattr(sink, "peer_common_name", None)))
             if (
-                said is not None
-                and said.epoch == member.tokens.epoch
-                and (member.leader or not said.caller.needs_leader)
+                cached is not None
+                and cached.epoch == member.tokens.epoch
+                and (member.leader or not cached.caller.needs_leader)
             ):
-                member.requests_by_version[said.label] += 1
-                handler(sink, token, said.caller, message)
+                member.requests_by_version[cached.label] += 1
+                handler(sink, token, cached.caller, message)
                 return
-        caller = admit(member, head, "unary")
+        caller = check_metadata(member, head, "unary")
         if type(caller) is not Caller:
             sink.fail(token, *caller)
-        elif member.calls.with_users:
-            caller = identified(caller, head, sink)
-            user = known_user(member, caller)
+        elif member.calls.auth_enabled:
+            caller = with_credentials(caller, head, sink)
+            user = cached_user_of(member, caller)
             if user is None:
-                HeldCall(member, handler, sink, token, caller, message)
+                TokenLookupCall(member, handler, sink, token, caller, message)
             else:
-                known = caller_of(user, caller.needs_leader)
+                authenticated = cached_caller(user, caller.needs_leader)
                 if user:
-                    _remember(member, head, sink, known)
-                handler(sink, token, known, message)
+                    _cache_caller(member, head, sink, authenticated)
+                handler(sink, token, authenticated, message)
         else:
             metadata = head.metadata
             if (
-                (member.knows_certificates and getattr(sink, "peer_common_name", None))
+                (member.client_cert_auth and getattr(sink, "peer_common_name", None))
                 or "token" in metadata
                 or "authorization" in metadata
             ):
@@ -246,24 +243,24 @@ def guarded(
     return handle
 
 
-def _remember(member: Member, head: AnyHead, sink: Sink, caller: Caller) -> None:
+def _cache_caller(member: Member, head: CallHeaders, sink: Sink, caller: Caller) -> None:
     """Caches the caller, so that later calls with the same metadata skip the checks."""
     version = head.metadata.get("client-api-version", ("unknown",))[0]
     if isinstance(version, str):
         label = (version, "unary")
         if label not in member.requests_by_version:
             label = ("other", "unary")
-        if len(member.seen) >= MAX_SEEN:
-            member.seen.clear()
+        if len(member.metadata_cache) >= MAX_CACHED_METADATA:
+            member.metadata_cache.clear()
         key = (id(head.metadata), getattr(sink, "peer_common_name", None))
-        member.seen[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
+        member.metadata_cache[key] = CachedMetadata(head.metadata, member.tokens.epoch, caller, label)
 
 
-def admitted(member: Member, stream: Any, head: AnyHead) -> Caller | None:
+def admit_stream(member: Member, stream: Any, head: CallHeaders) -> Caller | None:
     """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
-    caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else admit(member, head, "stream")
+    caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else check_metadata(member, head, "stream")
     if isinstance(caller, Caller):
-        return identified(caller, head, stream)
+        return with_credentials(caller, head, stream)
     stream.end(*caller)
     return None
 
@@ -275,12 +272,12 @@ class StreamHandler(Stoppable, Protocol):
         """The stream is closed; nothing more may be sent."""
 
 
-def enter(member: Member, handler: StreamHandler, stream: Any, head: AnyHead) -> Caller:
+def register_stream(member: Member, handler: StreamHandler, stream: Any, head: CallHeaders) -> Caller:
     """Admits a stream and returns its caller. Cancels the handler on rejection; registers a `hasleader` stream."""
-    caller = admitted(member, stream, head)
+    caller = admit_stream(member, stream, head)
     if caller is None:
         handler.on_cancel(None)
-        return ANYONE
+        return ANONYMOUS
     if caller.needs_leader:
         member.leader_streams[handler] = None
     return caller
@@ -289,36 +286,36 @@ def enter(member: Member, handler: StreamHandler, stream: Any, head: AnyHead) ->
 BEARER: Final = "Bearer "
 
 
-def identified(caller: Caller, head: AnyHead, sink: object) -> Caller:
+def with_credentials(caller: Caller, head: CallHeaders, sink: object) -> Caller:
     """Adds the caller's credentials (A15)."""
-    given = head.metadata.get("token") or head.metadata.get("authorization")
-    if given:
-        text = given[0] if isinstance(given[0], str) else given[0].decode("latin-1")
+    values = head.metadata.get("token") or head.metadata.get("authorization")
+    if values:
+        text = values[0] if isinstance(values[0], str) else values[0].decode("latin-1")
         return Caller(caller.needs_leader, b"", text.removeprefix(BEARER))
     name = getattr(sink, "peer_common_name", None)  # absent for the JSON gateway, which uses only tokens (A55)
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
 
-def known_user(member: Member, caller: Caller) -> bytes | None:
+def cached_user_of(member: Member, caller: Caller) -> bytes | None:
     """The caller's packed user, or None if the token must be looked up."""
     if caller.token is not None:
-        return member.tokens.find(caller.token)
+        return member.tokens.cached_user(caller.token)
     name = caller.common_name
-    if name and member.knows_certificates and len(name.encode()) <= MAX_NAME_BYTES:
+    if name and member.client_cert_auth and len(name.encode()) <= MAX_NAME_BYTES:
         return pack_user(name, 0, AuthMethod.CERTIFICATE)
     return b""
 
 
-def identify(member: Member, caller: Caller, done: Callable[[bytes], None]) -> None:
-    """Resolves the caller for `done`, synchronously if cached or not needed. Streams call this for every message, which
-    keeps their token from expiring."""
-    user = known_user(member, caller) if member.calls.with_users and not caller.user else caller.user
+def resolve_user(member: Member, caller: Caller, on_done: Callable[[bytes], None]) -> None:
+    """Resolves the caller for `on_done`, synchronously if cached or not needed. Streams call this for every message,
+    which keeps their token from expiring."""
+    user = cached_user_of(member, caller) if member.calls.auth_enabled and not caller.user else caller.user
     if user is not None:
-        done(user)
+        on_done(user)
     else:
         assert caller.token is not None
-        member.tokens.ask(
-            caller.token, lambda found: done(found if isinstance(found, bytes) else pack_rejected_user(*found))
+        member.tokens.resolve(
+            caller.token, lambda result: on_done(result if isinstance(result, bytes) else pack_rejected_user(*result))
         )
 
 
@@ -331,7 +328,7 @@ class AuthRetrySink:
 
     __slots__ = ("_call", "_sink", "reply")
 
-    def __init__(self, member: Member, sink: Any, handle: GuardedHandler, head: AnyHead, message: bytes) -> None:
+    def __init__(self, member: Member, sink: Any, handle: UnaryHandler, head: CallHeaders, message: bytes) -> None:
         self._sink = sink
         self._call = (member, handle, head, message)
         self.reply = sink.reply  # every mTLS call passes here while authentication is disabled
@@ -340,15 +337,14 @@ class AuthRetrySink:
         return getattr(self._sink, name)
 
     def fail(self, token: int, code: int, text: str) -> None:
-        """See Sink."""
         member, handle, head, message = self._call
-        if (code, text) == errors.USER_EMPTY and member.calls.with_users:
+        if (code, text) == errors.USER_EMPTY and member.calls.auth_enabled:
             handle(self._sink, token, head, message)
         else:
             self._sink.fail(token, code, text)
 
 
-class HeldCall:
+class TokenLookupCall:
     """A unary call that resumes once its token is resolved, unless the client has disconnected."""
 
     def __init__(self, member: Member, handler: Handler, sink: Any, token: int, caller: Caller, message: bytes) -> None:
@@ -357,44 +353,46 @@ class HeldCall:
         self._token = token
         self._caller = caller
         self._message = message
-        sink.when_gone(token, self._give_up)
-        identify(member, caller, self._go_on)
+        sink.on_abandon(token, self._on_abandoned)
+        resolve_user(member, caller, self._resume)
 
-    def _give_up(self) -> None:
+    def _on_abandoned(self) -> None:
         self._handler = None
 
-    def _go_on(self, user: bytes) -> None:
+    def _resume(self, user: bytes) -> None:
         if self._handler is not None:
             self._handler(self._sink, self._token, Caller(self._caller.needs_leader, user), self._message)
 
 
-class _Permission:
+class _PermissionSink:
     """The Sink of a permission query to apply."""
 
-    def __init__(self, allowed: Callable[[], None], refused: Refused) -> None:
-        self._allowed = allowed
-        self._refused = refused
+    def __init__(self, on_allowed: Callable[[], None], on_rejected: RejectionCallback) -> None:
+        self._on_allowed = on_allowed
+        self._on_rejected = on_rejected
 
     def reply(self, _token: int, _message: bytes) -> None:
-        """Permission is granted."""
-        self._allowed()
+        self._on_allowed()
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """Permission is denied, or the check failed."""
-        self._refused(code, text)
+        self._on_rejected(code, text)
 
 
-def permit(member: Member, user: bytes, op: Op, body: bytes, allowed: Callable[[], None], refused: Refused) -> None:
-    """Authorizes work that apply does not execute: calls `allowed` if apply confirms IS_ROOT, IS_USER or MAY_READ.
+def authorize(
+    member: Member, user: bytes, op: Op, body: bytes, on_allowed: Callable[[], None], on_rejected: RejectionCallback
+) -> None:
+    """Authorizes work that apply does not execute: calls `on_allowed` if apply confirms IS_ROOT, IS_USER or MAY_READ.
 
     IS_ROOT is checked even while authentication appears disabled, because this front's view may be stale.
     """
-    if member.calls.with_users or op == Op.IS_ROOT:
-        member.calls.read(_Permission(allowed, refused), 0, op, body, user=user)
+    if member.calls.auth_enabled or op == Op.IS_ROOT:
+        member.calls.read(_PermissionSink(on_allowed, on_rejected), 0, op, body, user=user)
     else:
-        allowed()
+        on_allowed()
 
 
-def if_allowed(member: Member, caller: Caller, op: Op, sink: Sink, token: int, then: Callable[[], None]) -> None:
-    """As `permit` for a unary call, which fails if permission is denied."""
-    permit(member, caller.user, op, b"", then, partial(sink.fail, token))
+def authorize_unary(
+    member: Member, caller: Caller, op: Op, sink: Sink, token: int, on_allowed: Callable[[], None]
+) -> None:
+    """As `authorize` for a unary call, which fails if permission is denied."""
+    authorize(member, caller.user, op, b"", on_allowed, partial(sink.fail, token))

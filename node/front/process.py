@@ -22,28 +22,28 @@ from kvorum.node.flags.gates import COMPACT_HASH_CHECK, PRIORITY_REQUEST
 from kvorum.node.front.auth.passwords import PasswordProcess, PasswordQueue
 from kvorum.node.front.auth.providers import token_providers
 from kvorum.node.front.console.service import ConsoleService
-from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt, repeat_on_leader
+from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, corrupt_alarm_raiser, repeat_on_leader
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.slow_log import SlowCallLog
 from kvorum.node.front.grpc_latency import GrpcLatency, with_slow_log
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.member_probes import LocalMemberView
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, stream_failure_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces import router
-from kvorum.node.front.keyspaces.audit import Audit
+from kvorum.node.front.keyspaces.audit import AuditLog
 from kvorum.node.front.keyspaces.corruption import KeyspaceChecker
-from kvorum.node.front.keyspaces.operators import Operators
-from kvorum.node.front.keyspaces.scope import Shared
+from kvorum.node.front.keyspaces.operators import OperatorAuth
+from kvorum.node.front.keyspaces.scope import SharedServices
 from kvorum.node.front.keyspaces.scopes import Scopes
 from kvorum.node.front.leader_history import LeaderHistory
-from kvorum.node.front.member import GuardedHandler, Limits, Member, guarded
+from kvorum.node.front.member import Limits, Member, UnaryHandler, with_admission
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, health, kv, lease, maintenance, operator
 from kvorum.node.front.services.auth import Authenticator
-from kvorum.node.front.services.locks import LockService, Observation
-from kvorum.node.front.services.snapshots import Snapshots
+from kvorum.node.front.services.locks import LockService, ObserveStream
+from kvorum.node.front.services.snapshots import SnapshotService
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.frames import DEFRAGMENTING, HEADER_BYTES, LEADERSHIP, SERVING, Frame, Kind, Process
@@ -85,7 +85,7 @@ class FrontProcess:
         self._logger = logger
         self._fail = fail
         self._loop = loop
-        self._me = Process.FRONT + child.index
+        self._process_id = Process.FRONT + child.index
         self._random = random.Random()
         limits = Limits(
             max_request_bytes=config.max_request_bytes,
@@ -93,11 +93,11 @@ class FrontProcess:
             min_lease_ttl_s=ceil(1.5 * config.election_timeout_s),
             request_timeout_s=config.request_timeout_s,
         )
-        self._leaders = LeaderHistory(child.member_id, config.election_timeout_s)
+        self._leader_history = LeaderHistory(child.member_id, config.election_timeout_s)
         self._leader_change_term = 0
-        arrival = RequestContext()
+        request_context = RequestContext()
         self.calls = PendingCalls(
-            origin=self._me,
+            origin=self._process_id,
             member=child.member_id,
             incarnation=child.incarnation,
             send=links.send,
@@ -105,11 +105,11 @@ class FrontProcess:
             call_later=loop.call_later,
             now=time.monotonic,
             timeout_s=limits.request_timeout_s,
-            late=self._leaders.why_late,
+            timeout_error=self._leader_history.timeout_error,
             slow_calls=SlowCallLog(SlowLog(logger.warn, config.warning_unary_request_duration_s)),
-            arrival=arrival,
+            request_context=request_context,
             flush=self._flush,
-            give_way=os.sched_yield,
+            yield_cpu=os.sched_yield,
             is_cpu_short=CpuPressure(time.monotonic).is_high,
         )
         self.states = StateQueries(links.send_control, loop.call_later)
@@ -126,35 +126,37 @@ class FrontProcess:
         self.deliveries = new_deliveries(member, send=links.send)
         self.watches = WatchService(self.deliveries)
         self._side_thread = SideThread(loop)
-        ask = partial(links.send_control, Process.APPLY, Kind.BACKUP_REQUEST)
-        self._snapshots = Snapshots(member, ask, self._side_thread.run)
-        member.knows_certificates = config.client_tls is not None and config.client_tls.client_cert_auth
+        request_backup = partial(links.send_control, Process.APPLY, Kind.BACKUP_REQUEST)
+        self._snapshots = SnapshotService(member, request_backup, self._side_thread.run)
+        member.client_cert_auth = config.client_tls is not None and config.client_tls.client_cert_auth
         new_tokens = token_providers(config.auth_tokens, loop.call_later, self._side_thread.run)
         tokens = member.tokens = new_tokens(self.calls, "")
         self._password_process = PasswordProcess(loop.add_reader, loop.remove_reader)
         passwords = self._password_process.passwords = PasswordQueue(config.bcrypt_cost, self._password_process)
         self._health = health.Health()
         self._is_defragmenting = False
-        self.calls.on_state = self._on_state
-        logins = Authenticator(self.calls, tokens, passwords)
-        locks = LockService(member, self.watches, self._random_id)
-        cluster_methods = cluster.unary(member, max_learners=config.max_learners, unix_s=time.time)
+        self.calls.on_rejection_change = self._on_rejection_change
+        authenticator = Authenticator(self.calls, tokens, passwords)
+        locks = LockService(member, self.watches, self._random_lease_id)
+        cluster_methods = cluster.unary_handlers(member, max_learners=config.max_learners, unix_s=time.time)
         unary = {
-            **kv.unary(member),
-            **lease.unary(member, self._random_id, revokes_first=PRIORITY_REQUEST in config.feature_gates),
+            **kv.unary_handlers(member),
+            **lease.unary_handlers(
+                member, self._random_lease_id, prioritises_revokes=PRIORITY_REQUEST in config.feature_gates
+            ),
             **cluster_methods,
-            **maintenance.unary(member, self.states),
-            **operator.unary(member),
-            **auth.unary(member, passwords),
+            **maintenance.unary_handlers(member, self.states),
+            **operator.unary_handlers(member),
+            **auth.unary_handlers(member, passwords),
             **with_slow_log(
                 self.calls.slow_calls,
                 time.monotonic,
-                {methods.AUTHENTICATE: guarded(member, logins.authenticate), **locks.unary()},
+                {methods.AUTHENTICATE: with_admission(member, authenticator.authenticate), **locks.unary_handlers()},
             ),
-            **health.unary(self._health),
+            **health.unary_handlers(self._health),
         }
-        operators = Operators(member, loop.call_later)
-        shared = Shared(
+        operator_auth = OperatorAuth(member, loop.call_later)
+        shared = SharedServices(
             member,
             self.calls,
             self.states,
@@ -162,37 +164,37 @@ class FrontProcess:
             self._snapshots,
             new_tokens,
             new_deliveries,
-            self._random_id,
-            Audit(operators, logger),
+            self._random_lease_id,
+            AuditLog(operator_auth, logger),
         )
         self._scopes = Scopes(shared, links.send, loop.call_soon, loop.call_later)
-        named = router.KeyspaceRouter(member, self._scopes, operators)
-        named_unary: dict[str, GuardedHandler] = dict.fromkeys(router.UNARY, named.unary)
-        named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.stream)
-        self._handling_times = None
+        named = router.KeyspaceRouter(member, self._scopes, operator_auth)
+        named_unary: dict[str, UnaryHandler] = dict.fromkeys(router.UNARY, named.handle_unary)
+        named_streams: dict[str, Callable[[Any, Any], Any]] = dict.fromkeys(router.STREAMS, named.open_stream)
+        self._grpc_latency = None
         if config.metrics is MetricsDetail.EXTENSIVE:
-            self._handling_times = GrpcLatency(time.monotonic)
-            unary, named_unary = map(self._handling_times.timed, (unary, named_unary))
+            self._grpc_latency = GrpcLatency(time.monotonic)
+            unary, named_unary = map(self._grpc_latency.timed, (unary, named_unary))
         self._traces = None
         streams: dict[str, Callable[[Any, Any], Any]] = {
             WATCH: self.watches.open,
             methods.OPERATOR_WATCH: self.watches.open_for_operator,
-            RANGE_STREAM: kv.range_stream(member),
-            KEEP_ALIVE: lease.keep_alive(member),
+            RANGE_STREAM: kv.range_stream_opener(member),
+            KEEP_ALIVE: lease.keep_alive_opener(member),
             methods.OPERATOR_SNAPSHOT: self._snapshots.open,
             SNAPSHOT: self._snapshots.open,
             methods.OBSERVE: locks.observe,
-            health.WATCH: health.watch(member, self._health),
+            health.WATCH: health.watch_opener(member, self._health),
         }
         if config.tracing is not None:
-            from kvorum.node.front.tracing.traces import Traces, exporter  # optional, and slow to import
+            from kvorum.node.front.tracing.traces import Traces, new_exporter  # optional, and slow to import
 
-            self._traces = Traces(config.tracing, exporter(config.tracing, logger))
-            unary, streams = self._traces.unary(unary), self._traces.streams(streams)
-            named_unary, named_streams = self._traces.unary(named_unary), self._traces.streams(named_streams)
+            self._traces = Traces(config.tracing, new_exporter(config.tracing, logger))
+            unary, streams = self._traces.wrap_unary(unary), self._traces.wrap_streams(streams)
+            named_unary, named_streams = self._traces.wrap_unary(named_unary), self._traces.wrap_streams(named_streams)
         self._view = LocalMemberView(child, member, self.states)
         checks = HealthChecks(self._view, loop.call_later, limits.request_timeout_s)
-        self._pages = HttpRoutes(self._view, checks, self._side_thread.run)
+        self._http_routes = HttpRoutes(self._view, checks, self._side_thread.run)
         console = None
         if config.enable_console and config.enable_grpc_gateway:
             console = ConsoleService(config, member, self._view, loop.call_later)
@@ -202,7 +204,7 @@ class FrontProcess:
             from kvorum.node.front.v2.routes import V2Routes
 
             self._v2 = V2Routes(
-                config, member, passwords.for_keyspace(), cluster_methods, self.states, time.time_ns, arrival
+                config, member, passwords.for_keyspace(), cluster_methods, self.states, time.time_ns, request_context
             )
             self.calls.on_v2_event = self._v2.watches.on_event
         self._gateway = gateway = None
@@ -213,7 +215,7 @@ class FrontProcess:
                 call_later=loop.call_later,
                 run_in_thread=self._side_thread.run,
                 message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-                names_are_users=lambda: member.knows_certificates and self.calls.with_users,
+                names_are_users=lambda: member.client_cert_auth and self.calls.auth_enabled,
             )
         unary = unary | {ROUTES + path: handler for path, handler in named_unary.items()}
         streams = streams | {ROUTES + path: handler for path, handler in named_streams.items()}
@@ -223,75 +225,79 @@ class FrontProcess:
             serves = listener.serves
             http: MetricsHttp | ClientHttp | None = None
             if serves is ListenerKind.METRICS:
-                http = MetricsHttp(self._pages)
+                http = MetricsHttp(self._http_routes)
             elif serves is not ListenerKind.GRPC:
-                access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
+                access = HttpAccess(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
                 http = ClientHttp(
                     access,
-                    self._pages,
+                    self._http_routes,
                     gateway,
                     console.pages if console else None,
                     self._v2.serve if self._v2 else None,
                 )
             has_grpc = serves in (ListenerKind.ALL, ListenerKind.GRPC)
             # On such a TLS listener etcd uses Go's HTTP server, which does not limit pings (G12).
-            counts_pings = not listener.is_secure or serves is ListenerKind.GRPC
+            limits_pings = not listener.is_secure or serves is ListenerKind.GRPC
             self._servers[serves, listener.is_secure] = Server(
                 unary=unary if has_grpc else {},
                 streams=streams if has_grpc else {},
-                limits=server_limits(child, counts_pings),
+                limits=server_limits(child, limits_pings),
                 http1=http,
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
-                arrival=arrival,
+                arrival=request_context,
                 on_violation=violations.tell,
             )
         self._listeners: list[asyncio.Server | TlsListener] = []
-        self._refusals = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
-        own = Publish(
+        self._rejection_log = RejectionLog(logger, "rejected connection on client endpoint", time.monotonic)
+        attributes = Publish(
             member_id=child.member_id,
             name=config.name,
             client_urls=[str(url) for url in config.advertise_client_urls],
             version=API_VERSION,
         )
-        self._data_hashes = None
+        self._member_hashes = None
         if child.index == 0 and (config.corrupt_check_time_s > 0 or COMPACT_HASH_CHECK in config.feature_gates):
-            self._data_hashes = self._check_data()
-        self._announcement = Publisher(
+            self._member_hashes = self._start_corruption_checks()
+        self._publisher = Publisher(
             member,
             self.calls,
-            own if child.index == 0 else None,
+            attributes if child.index == 0 else None,
             on_published=self._on_published,
             on_ready=partial(self._listen, before_ready=False),
         )
         self._listen(before_ready=True)
         loop.call_later(config.election_timeout_s, self._check_leader)
 
-    def _check_data(self) -> MemberHashes:
+    def _start_corruption_checks(self) -> MemberHashes:
         """Starts the periodic corruption checks, which run while this member is the leader."""
         from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
 
         child, config = self._child, self._child.config
 
-        def ask(url: str, revision: int, keyspace_id: int) -> PeerHash | str:
+        def query_peer(url: str, revision: int, keyspace_id: int) -> PeerHash | str:
             return remote_http.ask_hash(
                 url, child.cluster_id, revision, config.peer_tls, config.request_timeout_s, keyspace_id
             )
 
-        hashes = MemberHashes(self.member, self.states, ask, self._loop.call_soon_threadsafe, self._logger)
-        raise_corrupt = raises_corrupt(self.member, self._logger)
+        hashes = MemberHashes(self.member, self.states, query_peer, self._loop.call_soon_threadsafe, self._logger)
+        raise_corrupt = corrupt_alarm_raiser(self.member, self._logger)
         checks = CorruptionChecker(self.member, hashes, raise_corrupt, self._logger)
-        compactions_s = config.compact_hash_check_time_s if COMPACT_HASH_CHECK in config.feature_gates else None
-        checks.start(self._loop.call_later, config.corrupt_check_time_s, compactions_s)
-        for interval_s, compactions in ((config.corrupt_check_time_s, False), (compactions_s or 0, True)):
+        compaction_interval_s = config.compact_hash_check_time_s if COMPACT_HASH_CHECK in config.feature_gates else None
+        checks.start(self._loop.call_later, config.corrupt_check_time_s, compaction_interval_s)
+        for interval_s, compactions in ((config.corrupt_check_time_s, False), (compaction_interval_s or 0, True)):
             if interval_s > 0:
                 named = KeyspaceChecker(
-                    self.member, self.calls.read, hashes.others, raise_corrupt, self._logger, compactions=compactions
+                    self.member,
+                    self.calls.read,
+                    hashes.peer_hashes,
+                    raise_corrupt,
+                    self._logger,
+                    compactions=compactions,
                 )
                 repeat_on_leader(self.member, self._loop.call_later, interval_s, named.check)
         return hashes
 
-    def _random_id(self) -> int:
-        """A random lease ID."""
+    def _random_lease_id(self) -> int:
         return self._random.getrandbits(63)
 
     # inputs
@@ -303,36 +309,36 @@ class FrontProcess:
             if kind == Kind.STATE:
                 self.states.on_state(frame)
             elif kind == Kind.STATE_REQUEST:
-                self.links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state()))
+                self.links.send_control(frame.sender, Kind.STATE, state_response(frame, self._state_report()))
             elif kind == Kind.LEADERSHIP:
                 self._on_leadership(frame)
             elif kind == Kind.DEFRAGMENTING:
                 (self._is_defragmenting,) = DEFRAGMENTING.unpack_from(frame.data, HEADER_BYTES)
                 self._update_health()
             elif kind == Kind.BACKUP:
-                self._snapshots.on_answer(frame.data, HEADER_BYTES)
+                self._snapshots.on_backup_result(frame.data, HEADER_BYTES)
             elif kind == Kind.MEMBERS:
                 state = MembershipState.FromString(frame.data[HEADER_BYTES:])
-                self._leaders.voters = [one.ID for one in state.members if not one.isLearner]
-                self._announcement.on_members(state)
-                self._scopes.follow()
+                self._leader_history.voters = [peer.ID for peer in state.members if not peer.isLearner]
+                self._publisher.on_members(state)
+                self._scopes.sync_cluster_state()
                 if self._v2 is not None:
                     self._v2.members.removed = state.removed
-                if self._data_hashes is not None:
-                    self._data_hashes.on_members(state)
+                if self._member_hashes is not None:
+                    self._member_hashes.on_members(state)
             else:
                 assert kind == Kind.SERVING, f"a front got a control frame of kind {kind}"
                 self.calls.on_serving(*SERVING.unpack_from(frame.data, HEADER_BYTES)[1:])
-                if self.calls.with_users:  # clients log in again after a restart
+                if self.calls.auth_enabled:  # clients log in again after a restart
                     self._password_process.start()
-                self._announcement.on_caught_up()
+                self._publisher.on_caught_up()
         self._flush()
         return False
 
     def _update_health(self) -> None:
         self._health.set_serving(not self._is_defragmenting and self.calls.rejection is None)
 
-    def _on_state(self) -> None:
+    def _on_rejection_change(self) -> None:
         rejection = self.calls.rejection
         self._update_health()
         if self._child.index == 0:
@@ -343,9 +349,9 @@ class FrontProcess:
         if rejection is not None and self._v2 is not None:
             self._v2.watches.resume_all()
         if rejection == errors.IS_RETIRED:
-            self.watches.end_all(rejection)
+            self.watches.close_all(rejection)
             for stream in list(self.member.streams):
-                if isinstance(stream, lease.KeepAliveStream | Observation):
+                if isinstance(stream, lease.KeepAliveStream | ObserveStream):
                     stream.stop(rejection)
 
     def on_data(self, queued: bool) -> bool:
@@ -358,43 +364,42 @@ class FrontProcess:
             for frame in frames:
                 self._on_frame(frame, len(frames) == 1)
             self._flush()
-            if not self.calls.waiting:  # a client that waits may have been woken on this core: see `Batcher`
+            if not self.calls.in_flight:  # a client that waits may have been woken on this core: see `Batcher`
                 os.sched_yield()
             for frame in frames:
                 links.consume(frame.sender, frame.kind, frame.end - frame.start)
         return links.has_more_data
 
-    def _on_frame(self, frame: Frame, is_alone: bool) -> None:
+    def _on_frame(self, frame: Frame, is_only_frame: bool) -> None:
         if frame.kind == Kind.REPLIES:
             self.calls.on_replies(frame.data)
         elif frame.kind == Kind.PIECES:
             self.calls.on_piece(frame.data)
         elif frame.kind == Kind.KEYSPACE_DELIVERIES:
-            self._scopes.on_deliveries(frame.data, is_alone=is_alone)
+            self._scopes.on_deliveries(frame.data, is_only_frame=is_only_frame)
         else:
             assert frame.kind == Kind.DELIVERIES, f"a front got a frame of kind {frame.kind}"
-            self.deliveries.on_deliveries(frame.data, is_alone=is_alone)
+            self.deliveries.on_deliveries(frame.data, is_only_frame=is_only_frame)
 
     def _flush(self) -> None:
         for server in self._servers.values():
             server.flush()
 
     def tick(self) -> None:
-        """See Shell."""
         oldest_s = self.calls.oldest_proposal_s
         if oldest_s is not None and time.monotonic() - oldest_s > self.member.limits.request_timeout_s / 2:
             self.states.query({Process.RAFT}, self._on_raft_state)
         self.calls.expire()
-        self._announcement.go_on()
+        self._publisher.advance()
         self._flush()
 
     def _on_raft_state(self, states: States) -> None:
         """Records peer connectivity, which may explain slow proposals."""
         connected = states.get(Process.RAFT, {}).get("connected_since")
-        self._leaders.connected_since = None if connected is None else dict(connected)
+        self._leader_history.connected_since = None if connected is None else dict(connected)
 
     def _on_leadership(self, frame: Frame) -> None:
-        term, leader, _, is_alone = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
+        term, leader, _, single_voter = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
         if leader:
             self.member.is_changing_leader = False
         elif self.member.leader and term > self.member.term:  # with pre-vote, a timeout does not raise the term
@@ -403,23 +408,23 @@ class FrontProcess:
             self._leader_change_term = term
         self.member.term = term
         self.member.leader = leader
-        self._scopes.follow()
-        self._leaders.on_leadership(leader, time.monotonic())
+        self._scopes.sync_cluster_state()
+        self._leader_history.on_leadership(leader, time.monotonic())
         self.calls.leader_reads.on_leader(leader)
-        self.calls.on_leadership(is_alone=bool(is_alone))
-        self._announcement.go_on()
+        self.calls.on_leadership(single_voter=bool(single_voter))
+        self._publisher.advance()
 
     def _end_leader_change(self, term: int) -> None:
         if term == self._leader_change_term:
             self.member.is_changing_leader = False
-            self._scopes.follow()
+            self._scopes.sync_cluster_state()
 
     def _check_leader(self) -> None:
         """Closes `hasleader` streams after too long without a leader (WP11)."""
-        if self._leaders.check():
-            self.watches.end_leaderless()
+        if self._leader_history.check_leaderless():
+            self.watches.close_leaderless()
             for scope in self._scopes.by_number.values():
-                scope.watches.end_leaderless()
+                scope.watches.close_leaderless()
             for stream in list(self.member.leader_streams):
                 stream.stop(errors.NO_LEADER)
             self._flush()
@@ -436,8 +441,10 @@ class FrontProcess:
 
     def _listen(self, *, before_ready: bool) -> None:
         """Metrics listeners are served before the member is ready, to show what it is waiting for (HT23)."""
-        wanted = [one for one in self._child.listeners if (one.serves is ListenerKind.METRICS) is before_ready]
-        task = self._loop.create_task(self._open_listeners(wanted))
+        listeners = [
+            listener for listener in self._child.listeners if (listener.serves is ListenerKind.METRICS) is before_ready
+        ]
+        task = self._loop.create_task(self._open_listeners(listeners))
         task.add_done_callback(partial(self._on_listening, before_ready))
 
     async def _open_listeners(self, listeners: Sequence[Listener]) -> None:
@@ -448,13 +455,16 @@ class FrontProcess:
         """Serves one socket, which a TLS and a plaintext listener may share."""
         sock = socket.socket(fileno=fd)
         sock.setblocking(False)
-        factories = {one.is_secure: self._servers[one.serves, one.is_secure].protocol_factory for one in listeners}
+        factories = {
+            listener.is_secure: self._servers[listener.serves, listener.is_secure].protocol_factory
+            for listener in listeners
+        }
         plain, secure = factories.get(False), factories.get(True)
         if secure is not None:
             tls = self._child.config.client_tls
             assert tls is not None, "a secure listener without TLS settings"
             contexts = listening(tls, self._logger)
-            return TlsListener(sock, contexts, secure, self._refusals, self._logger, plain=plain)
+            return TlsListener(sock, contexts, secure, self._rejection_log, self._logger, plain=plain)
         assert plain is not None
         if sock.family == socket.AF_UNIX:
             return await self._loop.create_unix_server(plain, sock=sock, backlog=BACKLOG)
@@ -477,7 +487,7 @@ class FrontProcess:
             listener.close()
         await asyncio.gather(*(server.stop_accepting() for server in self._servers.values()))
         closing = self._loop.create_task(self._close_streams())
-        self._loop.call_later(DRAIN_S * 0.9, self._give_up)
+        self._loop.call_later(DRAIN_S * 0.9, self._fail_pending_calls)
         await asyncio.gather(*(server.shutdown(DRAIN_S) for server in self._servers.values()))
         closing.cancel()
         self._side_thread.close()
@@ -488,52 +498,54 @@ class FrontProcess:
     async def _close_streams(self) -> None:
         """Repeats until it is cancelled: a Lock call in flight may open its watch later."""
         while True:
-            self.watches.end_all()
+            self.watches.close_all()
             for scope in self._scopes.by_number.values():
-                scope.end_streams(errors.STOPPED)
+                scope.close_streams(errors.STOPPED)
             for stream in list(self.member.streams):
                 stream.stop(errors.STOPPED)
             self._flush()
             await asyncio.sleep(CLOSE_STREAMS_S)
 
-    def _give_up(self) -> None:
+    def _fail_pending_calls(self) -> None:
         self.calls.fail_all()
         self._flush()
 
-    def _state(self) -> dict[str, Any]:
+    def _state_report(self) -> dict[str, Any]:
         deliveries = [self.deliveries, *(scope.deliveries for scope in self._scopes.by_number.values())]
-        figures: MetricValues = {
-            **self._pages.figures(),
+        metrics: MetricValues = {
+            **self._http_routes.metrics(),
             **client_request_metrics(self.member.requests_by_version),
             **stream_failure_metrics(self.member.stream_failures),
             "etcd_server_request_duration_seconds": self.calls.request_s.snapshot(),
-            "etcd_server_proposals_pending": self.calls.waiting_proposals,
+            "etcd_server_proposals_pending": self.calls.pending_proposals,
             "etcd_server_proposals_failed_total": self.calls.failed,
-            "etcd_debugging_mvcc_watch_stream_total": sum(len(one.streams) for one in deliveries),
-            "etcd_debugging_mvcc_watcher_total": sum(one.watches for one in deliveries),
-            "etcd_debugging_mvcc_events_total": sum(one.events for one in deliveries) + self._scopes.past_events,
+            "etcd_debugging_mvcc_watch_stream_total": sum(len(item.streams) for item in deliveries),
+            "etcd_debugging_mvcc_watcher_total": sum(item.watches for item in deliveries),
+            "etcd_debugging_mvcc_events_total": sum(item.events for item in deliveries) + self._scopes.past_events,
             "etcd_network_client_grpc_received_bytes_total": sum(s.bytes_received for s in self._servers.values()),
             "etcd_network_client_grpc_sent_bytes_total": sum(s.bytes_sent for s in self._servers.values()),
         }
-        if self._handling_times is not None:
-            figures |= self._handling_times.figures()
+        if self._grpc_latency is not None:
+            metrics |= self._grpc_latency.metrics()
         if self._v2 is not None:
-            figures |= self._v2.figures()
+            metrics |= self._v2.metrics()
         routes: list[Mapping[str, Route]] = []
         for served in (server.routes.items() for server in self._servers.values()):
             routes.append({path: route for path, route in served if not path.startswith(ROUTES)})
-            routes.append({path[len(ROUTES) :]: one for path, one in served if one.started and path.startswith(ROUTES)})
+            routes.append(
+                {path[len(ROUTES) :]: item for path, item in served if item.started and path.startswith(ROUTES)}
+            )
         if self._gateway is not None:
-            figures["etcd_network_client_grpc_received_bytes_total"] += self._gateway.traffic.received_bytes
-            figures["etcd_network_client_grpc_sent_bytes_total"] += self._gateway.traffic.sent_bytes
+            metrics["etcd_network_client_grpc_received_bytes_total"] += self._gateway.traffic.received_bytes
+            metrics["etcd_network_client_grpc_sent_bytes_total"] += self._gateway.traffic.sent_bytes
             routes.append(self._gateway.routes)
         for counts in routes:
-            for name, figure in grpc_metrics(counts).items():
-                figures[name] = add_metric_values(figures[name], figure) if name in figures else figure
-        return {"metrics": figures}
+            for name, value in grpc_metrics(counts).items():
+                metrics[name] = add_metric_values(metrics[name], value) if name in metrics else value
+        return {"metrics": metrics}
 
 
-def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
+def server_limits(child: ChildContext, limits_pings: bool) -> ServerLimits:
     """The gRPC server limits from the flags."""
     config = child.config
     return ServerLimits(
@@ -542,7 +554,7 @@ def server_limits(child: ChildContext, counts_pings: bool) -> ServerLimits:
         shares_write_admission=True,
         http1_body_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         max_concurrent_streams=config.max_concurrent_streams,
-        keepalive_min_time_s=config.grpc_keepalive_min_time_s if counts_pings else None,
+        keepalive_min_time_s=config.grpc_keepalive_min_time_s if limits_pings else None,
         keepalive_interval_s=config.grpc_keepalive_interval_s,
         keepalive_timeout_s=config.grpc_keepalive_timeout_s,
     )

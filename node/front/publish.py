@@ -23,7 +23,8 @@ class ProposalSender(Protocol):
 
 
 class Publisher:
-    """The startup task that retries publishing until it succeeds. In other fronts `own` is None and it only waits.
+    """The startup task that retries publishing until it succeeds. In other fronts `attributes` is None and it only
+    waits.
 
     `on_published` and `on_ready` (clients can be served) are each called once.
     """
@@ -32,14 +33,14 @@ class Publisher:
         self,
         member: Member,
         calls: ProposalSender,
-        own: Publish | None,
+        attributes: Publish | None,
         *,
         on_published: Callable[[], None],
         on_ready: Callable[[], None],
     ) -> None:
         self._member = member
         self._calls = calls
-        self._own = own
+        self._attributes = attributes
         self._on_published = on_published
         self._on_ready = on_ready
         self._caught_up = False
@@ -50,28 +51,28 @@ class Publisher:
     def on_caught_up(self) -> None:
         """The store has applied the log as of startup."""
         self._caught_up = True
-        self.go_on()
+        self.advance()
 
     def on_members(self, state: MembershipState) -> None:
         """Updates the membership."""
         member = self._member
         member.cluster_version = state.cluster_version
-        member.members = frozenset([one.ID for one in state.members])
-        for one in state.members:
-            if one.ID == member.member_id:
-                member.is_learner = one.isLearner
-                if self._own is None:
-                    self._published = bool(one.name)
-        self.go_on()
+        member.members = frozenset([peer.ID for peer in state.members])
+        for peer in state.members:
+            if peer.ID == member.member_id:
+                member.is_learner = peer.isLearner
+                if self._attributes is None:
+                    self._published = bool(peer.name)
+        self.advance()
 
-    def go_on(self) -> None:
+    def advance(self) -> None:
         """Takes the next step. Called on every change, and periodically because proposals can be lost."""
         if self._ready or not self._caught_up:
             return
-        if self._own is not None and not self._published and not self._publishing:
+        if self._attributes is not None and not self._published and not self._publishing:
             self._publishing = True
             request = Publish()
-            request.CopyFrom(self._own)
+            request.CopyFrom(self._attributes)
             request.version = published_version(request.version)
             self._calls.propose(ResultSink(self._on_publish), 0, Op.PUBLISH, request.SerializeToString())
         member = self._member
@@ -84,17 +85,17 @@ class Publisher:
         if succeeded and not self._published:
             self._published = True
             self._on_published()
-            self.go_on()
+            self.advance()
 
 
 class ResultSink:
     """A Sink that reports only whether the request succeeded."""
 
-    def __init__(self, done: Callable[[bool], None]) -> None:
-        self._done = done
+    def __init__(self, on_done: Callable[[bool], None]) -> None:
+        self._on_done = on_done
 
     def reply(self, _token: int, _message: bytes) -> None:
-        self._done(True)
+        self._on_done(True)
 
     def fail(self, _token: int, _code: int, _text: str) -> None:
-        self._done(False)
+        self._on_done(False)

@@ -16,7 +16,7 @@ from kvorum.wire.sockets import prepare
 Serve = Callable[[Exchange], None]
 
 
-class Clients:
+class ClientConnections:
     """The open connections of all listeners."""
 
     def __init__(self, limit: int) -> None:
@@ -28,9 +28,9 @@ class Clients:
         self._is_draining = False
 
     def protocol(self, serve: Serve) -> asyncio.Protocol:
-        return _Accepted(self, serve)
+        return _AcceptedProtocol(self, serve)
 
-    def add(self, transport: asyncio.Transport, handler: "_Accepted") -> None:
+    def add(self, transport: asyncio.Transport, handler: "_AcceptedProtocol") -> None:
         if self._is_draining or len(self._open) >= self._limit:
             transport.abort()
             return
@@ -73,10 +73,10 @@ class Clients:
             self._all_closed.set()
 
 
-class _Accepted(asyncio.Protocol):
+class _AcceptedProtocol(asyncio.Protocol):
     """The protocol of a new connection, and then the handler of its requests."""
 
-    def __init__(self, clients: Clients, serve: Serve) -> None:
+    def __init__(self, clients: ClientConnections, serve: Serve) -> None:
         self._clients = clients
         self._serve = serve
 

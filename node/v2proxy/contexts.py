@@ -10,24 +10,24 @@ from kvorum.telemetry.log import Logger
 from kvorum.wire.tls import Reloadable, ReloadingContext
 
 
-def listening(settings: ClientTls, log: Logger) -> Reloadable[ssl.SSLContext]:
+def listener_context(settings: ClientTls, log: Logger) -> Reloadable[ssl.SSLContext]:
     files = (settings.cert_file, settings.key_file, settings.trusted_ca_file, settings.crl_file)
-    return Reloadable(files, lambda: _http1(tls.server_context(settings)), log)
+    return Reloadable(files, lambda: _with_http1_alpn(tls.server_context(settings)), log)
 
 
-def connecting(settings: PeerTls, log: Logger) -> ssl.SSLContext:
+def dial_context(settings: PeerTls, log: Logger) -> ssl.SSLContext:
     """Raises UnusableFile."""
     files = (settings.client_cert_file, settings.client_key_file, settings.trusted_ca_file, settings.crl_file)
-    contexts = Reloadable(files, lambda: _http1(tls.client_context(settings)), log)
+    contexts = Reloadable(files, lambda: _with_http1_alpn(tls.client_context(settings)), log)
     contexts.current()
     return ReloadingContext(contexts)
 
 
-def to_client_urls(config: Config, log: Logger) -> ssl.SSLContext:
+def member_client_context(config: Config, log: Logger) -> ssl.SSLContext:
     """Raises UnusableFile."""
     # The allow-lists name peer certificates, which client URLs do not present.
     settings = replace(config.v2_proxy.tls or config.peer_tls, allowed_cns=(), allowed_hostnames=())
-    context = connecting(settings, log)
+    context = dial_context(settings, log)
     if settings.client_cert_file and (name := _common_name(settings.client_cert_file)):
         log.warn(
             "members with --client-cert-auth treat requests without credentials as the user that the proxy's "
@@ -42,9 +42,9 @@ def _common_name(cert_file: str) -> str:
     from cryptography import x509  # lazy: slow to import
 
     subject = x509.load_pem_x509_certificate(Path(cert_file).read_bytes()).subject
-    return ",".join(str(one.value) for one in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
+    return ",".join(str(attribute.value) for attribute in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
 
 
-def _http1(context: ssl.SSLContext) -> ssl.SSLContext:
+def _with_http1_alpn(context: ssl.SSLContext) -> ssl.SSLContext:
     context.set_alpn_protocols(["http/1.1"])
     return context

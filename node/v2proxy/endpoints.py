@@ -13,22 +13,22 @@ class Endpoints:
         self._failure_wait_s = failure_wait_s
         self._shuffle = shuffle
         self._failed_until: dict[Url, float] = {}
-        self.known: list[Url] = []
+        self.urls: list[Url] = []
 
-    def replace(self, urls: Sequence[Url]) -> None:
+    def replace(self, new_urls: Sequence[Url]) -> None:
         """Takes the result of a refresh. The new order spreads several proxies over the members."""
-        self.known = list(dict.fromkeys(urls))
-        self._shuffle(self.known)
-        self._failed_until = {url: until for url, until in self._failed_until.items() if url in self.known}
+        self.urls = list(dict.fromkeys(new_urls))
+        self._shuffle(self.urls)
+        self._failed_until = {url: until for url, until in self._failed_until.items() if url in self.urls}
 
     def available(self, now_s: float) -> list[Url]:
-        return [url for url in self.known if self._failed_until.get(url, now_s) <= now_s]
+        return [url for url in self.urls if self._failed_until.get(url, now_s) <= now_s]
 
     def demote(self, url: Url) -> None:
         """Tries the URL last until the next refresh."""
-        self.known.sort(key=lambda other: other == url)
+        self.urls.sort(key=lambda other: other == url)
 
-    def fail(self, url: Url, now_s: float) -> None:
+    def mark_failed(self, url: Url, now_s: float) -> None:
         self._failed_until[url] = now_s + self._failure_wait_s
 
 

@@ -17,7 +17,7 @@ from kvorum.limits import V2_FORM_FACTOR
 from kvorum.node.v2proxy import headers
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.metrics import Metrics
-from kvorum.node.v2proxy.upstream import FAILURES, READ_BYTES, Connection, Pool, host_header, reason
+from kvorum.node.v2proxy.upstream import CONNECTION_ERRORS, READ_BYTES, Connection, Pool, error_text, host_header
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url
 from kvorum.wire.exchange import JSON, Request
@@ -30,11 +30,11 @@ BODIES_MAX_BYTES: Final = 128 << 20
 """The bodies of all open requests. If exceeded: 503."""
 
 LOOP_DETECTED: Final = 508
-READS: Final = ("GET", "HEAD")
+READ_METHODS: Final = ("GET", "HEAD")
 LOG_INTERVAL_S: Final = 1.0
 
 
-class Dropped(Exception):
+class ProxyError(Exception):
     """The proxy responds with an error of its own. `label` names it in the metrics."""
 
     def __init__(self, status: int, label: str, text: str) -> None:
@@ -54,15 +54,15 @@ class Forwarder:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._via = b"1.1 kvorum-" + os.urandom(8).hex().encode()
-        self._open: dict[asyncio.Task[None], Request] = {}
+        self._in_flight: dict[asyncio.Task[None], Request] = {}
         self._buffered_bytes = 0
-        self._logged_s = -inf
+        self._logged_at_s = -inf
 
     def forward(self, request: Request) -> None:
-        self._metrics.received(request.method)
+        self._metrics.count_received(request.method)
         body = bytearray()
         task = self._loop.create_task(self._serve(request, body))
-        self._open[task] = request
+        self._in_flight[task] = request
         task.add_done_callback(partial(self._on_done, body))
 
         def cancel() -> None:
@@ -72,18 +72,18 @@ class Forwarder:
 
     async def stop(self, grace_s: float) -> None:
         """Ends watches now, and other requests after `grace_s`."""
-        for task, request in self._open.items():
+        for task, request in self._in_flight.items():
             if _is_watch(request):
                 task.cancel()
-        if self._open:
-            await asyncio.wait(self._open, timeout=grace_s)
-        for task in self._open:
+        if self._in_flight:
+            await asyncio.wait(self._in_flight, timeout=grace_s)
+        for task in self._in_flight:
             task.cancel()
-        if self._open:
-            await asyncio.wait(self._open)
+        if self._in_flight:
+            await asyncio.wait(self._in_flight)
 
     def _on_done(self, body: bytearray, task: asyncio.Task[None]) -> None:
-        request = self._open.pop(task)
+        request = self._in_flight.pop(task)
         self._buffered_bytes -= len(body)
         request.exchange.abort()  # unless the response is complete
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -91,89 +91,93 @@ class Forwarder:
 
     async def _serve(self, request: Request, body: bytearray) -> None:
         try:
-            if headers.has_passed(request, self._via):
-                raise Dropped(LOOP_DETECTED, "loop", "proxy: a member advertises the address of this proxy")
-            await self._receive(request, body)
+            if headers.is_looped(request, self._via):
+                raise ProxyError(LOOP_DETECTED, "loop", "proxy: a member advertises the address of this proxy")
+            await self._receive_body(request, body)
             await self._try_members(request, body)
-        except Dropped as error:
-            self._metrics.dropped(request.method, error.label)
+        except ProxyError as error:
+            self._metrics.count_dropped(request.method, error.label)
             request.respond(error.status, (JSON,), orjson.dumps({"message": str(error)}))
 
-    async def _receive(self, request: Request, body: bytearray) -> None:
-        received: asyncio.Future[Dropped | None] = self._loop.create_future()
+    async def _receive_body(self, request: Request, body: bytearray) -> None:
+        received: asyncio.Future[ProxyError | None] = self._loop.create_future()
 
-        def end(error: Dropped | None = None) -> None:
+        def finish(error: ProxyError | None = None) -> None:
             if not received.done():
                 received.set_result(error)
 
         def on_chunk(chunk: bytes) -> None:
             if len(body) + len(chunk) > self._body_max_bytes:
-                end(Dropped(413, "request_too_large", f"proxy: the request body exceeds {self._body_max_bytes} bytes"))
+                finish(
+                    ProxyError(
+                        413, "request_too_large", f"proxy: the request body exceeds {self._body_max_bytes} bytes"
+                    )
+                )
             elif self._buffered_bytes + len(chunk) > max(BODIES_MAX_BYTES, self._body_max_bytes):
-                end(Dropped(503, "overloaded", "proxy: too many large requests in flight"))
+                finish(ProxyError(503, "overloaded", "proxy: too many large requests in flight"))
             elif not received.done():
                 body.extend(chunk)
                 self._buffered_bytes += len(chunk)
 
         declared = request.header(b"content-length")
         if request.header(b"transfer-encoding") is not None or declared not in (None, "0"):
-            request.exchange.stream_body(on_chunk, end)
+            request.exchange.stream_body(on_chunk, finish)
             if (error := await received) is not None:
                 raise error
 
     async def _try_members(self, request: Request, body: bytearray) -> None:
         urls = self._endpoints.available(self._loop.time())
         if not urls:
-            raise Dropped(503, "zero_endpoints", "proxy: zero endpoints currently available")
+            raise ProxyError(503, "zero_endpoints", "proxy: zero endpoints currently available")
         for url in urls:
             try:
-                head = headers.to_member(request, len(body), host_header(url), self._via)
+                head = headers.upstream_request(request, len(body), host_header(url), self._via)
             except h11.LocalProtocolError as error:
-                raise Dropped(400, "invalid_request", f"proxy: {error}") from None
-            if await self._try(url, request, head, body):
+                raise ProxyError(400, "invalid_request", f"proxy: {error}") from None
+            if await self._try_member(url, request, head, body):
                 return
-        raise Dropped(502, "failed_getting_response", f"proxy: unable to get response from {len(urls)} endpoint(s)")
+        raise ProxyError(502, "failed_getting_response", f"proxy: unable to get response from {len(urls)} endpoint(s)")
 
-    async def _try(
+    async def _try_member(
         self, url: Url, request: Request, head: h11.Request, body: bytearray, *, fresh: bool = False
     ) -> bool:
         """Returns False if the next member may be tried. Raises Dropped."""
         started_s = self._loop.time()
         try:
-            connection = await self._pool.take(url, fresh=fresh)
-        except FAILURES as error:
-            self._fail(url, reason(error))
+            connection = await self._pool.acquire(url, fresh=fresh)
+        except CONNECTION_ERRORS as error:
+            self._mark_failed(url, error_text(error))
             return False
         was_idle = connection.is_reused
         try:
-            response = await connection.ask(head, body)
+            response = await connection.send_request(head, body)
             if response.status_code == LOOP_DETECTED:
-                self._fail(url, "the URL leads back to this proxy")
+                self._mark_failed(url, "the URL leads back to this proxy")
                 return False
-            whole = await connection.read_all(READ_BYTES) if _is_short(request, response) else None
-            self._metrics.handled(request.method, response.status_code, self._loop.time() - started_s)
-            fields = headers.to_client(response, allows_origin=bool(request.always))
-            if whole is not None:
-                request.exchange.respond(response.status_code, fields, whole)
+            full_body = await connection.read_all(READ_BYTES) if _should_buffer(request, response) else None
+            self._metrics.count_handled(request.method, response.status_code, self._loop.time() - started_s)
+            fields = headers.response_headers(response, allows_origin=bool(request.always))
+            if full_body is not None:
+                request.exchange.respond(response.status_code, fields, full_body)
             else:
                 request.exchange.start(response.status_code, fields)
-                await self._stream(connection, request)
+                await self._stream_response(connection, request)
             return True
-        except FAILURES as error:
+        except CONNECTION_ERRORS as error:
             # The loss of an idle connection does not show that the member is down.
             is_stale = was_idle and not isinstance(error, TimeoutError)
             if isinstance(error, TimeoutError):
-                self._fail(url, reason(error))
+                self._mark_failed(url, error_text(error))
             elif not is_stale:
-                self._demote(url, reason(error))
-            if request.method not in READS:
-                text = f"proxy: no response from the member ({reason(error)}); the request may have been applied"
-                raise Dropped(502, "failed_sending_request", text) from None
+                self._demote(url, error_text(error))
+            if request.method not in READ_METHODS:
+                text = f"proxy: no response from the member ({error_text(error)}); the request may have been applied"
+                raise ProxyError(502, "failed_sending_request", text) from None
         finally:
             self._pool.release(connection, self._loop.time())
-        return is_stale and await self._try(url, request, head, body, fresh=True)
+        return is_stale and await self._try_member(url, request, head, body, fresh=True)
 
-    async def _stream(self, connection: Connection, request: Request) -> None:
+    async def _stream_response(self, connection: Connection, request: Request) -> None:
         """Passes each part on as it arrives, and reads no more than the client accepts."""
         exchange = request.exchange
         writable = asyncio.Event()
@@ -184,30 +188,30 @@ class Forwarder:
                 while not exchange.writable:
                     writable.clear()
                     await writable.wait()
-        except FAILURES as error:
-            self._metrics.dropped(request.method, "incomplete_response")
+        except CONNECTION_ERRORS as error:
+            self._metrics.count_dropped(request.method, "incomplete_response")
             if not isinstance(error, TimeoutError):  # --proxy-read-timeout also ends idle watches on healthy members
-                self._demote(connection.url, reason(error))
+                self._demote(connection.url, error_text(error))
         else:
             exchange.finish()
 
-    def _fail(self, url: Url, why: str) -> None:
-        self._endpoints.fail(url, self._loop.time())
-        self._warn("marked endpoint unavailable", url, why)
+    def _mark_failed(self, url: Url, cause: str) -> None:
+        self._endpoints.mark_failed(url, self._loop.time())
+        self._warn("marked endpoint unavailable", url, cause)
 
-    def _demote(self, url: Url, why: str) -> None:
+    def _demote(self, url: Url, cause: str) -> None:
         """The request itself may have broken the connection, and one client must not make all members unavailable."""
         self._endpoints.demote(url)
-        self._warn("lost the connection to an endpoint", url, why)
+        self._warn("lost the connection to an endpoint", url, cause)
 
-    def _warn(self, msg: str, url: Url, why: str) -> None:
+    def _warn(self, msg: str, url: Url, cause: str) -> None:
         now_s = self._loop.time()
-        if now_s - self._logged_s >= LOG_INTERVAL_S:  # a lost member fails all its watches at once
-            self._logged_s = now_s
-            self._log.warn(msg, endpoint=str(url), error=why)
+        if now_s - self._logged_at_s >= LOG_INTERVAL_S:  # a lost member fails all its watches at once
+            self._logged_at_s = now_s
+            self._log.warn(msg, endpoint=str(url), error=cause)
 
 
-def _is_short(request: Request, response: h11.Response) -> bool:
+def _should_buffer(request: Request, response: h11.Response) -> bool:
     """Whether the response is read whole, so that it keeps its Content-Length and a truncated read can be retried."""
     fields = dict(response.headers)
     if request.method == "HEAD" or b"transfer-encoding" in fields:

@@ -13,18 +13,18 @@ HOP_BY_HOP: Final = frozenset(
         *(b"te", b"trailer", b"transfer-encoding", b"upgrade"),
     )
 )
-_NOT_TO_MEMBERS: Final = HOP_BY_HOP | {b"content-length", b"expect", b"host", b"x-forwarded-for"}
-_NOT_TO_CLIENTS: Final = HOP_BY_HOP | {b"content-length", b"date"}  # the server adds its own
+_DROPPED_REQUEST_HEADERS: Final = HOP_BY_HOP | {b"content-length", b"expect", b"host", b"x-forwarded-for"}
+_DROPPED_RESPONSE_HEADERS: Final = HOP_BY_HOP | {b"content-length", b"date"}  # the server adds its own
 
 
-def to_member(request: Request, body_bytes: int, default_host: bytes, via: bytes) -> h11.Request:
+def upstream_request(request: Request, body_bytes: int, default_host: bytes, via: bytes) -> h11.Request:
     """The client's Host is kept, so that the member's --host-whitelist and origin checks see what the client sent.
 
     Raises h11.LocalProtocolError for a request that is not valid HTTP.
     """
     exchange = request.exchange
     host = next((value for name, value in exchange.headers if name == b"host"), default_host)
-    fields = [(b"Host", host), *_without(exchange.headers, _NOT_TO_MEMBERS), (b"Via", via)]
+    fields = [(b"Host", host), *_strip_headers(exchange.headers, _DROPPED_REQUEST_HEADERS), (b"Via", via)]
     chain = [value for name, value in exchange.headers if name == b"x-forwarded-for"]
     if address := split_host_port(exchange.peer):
         chain.append(address[0].encode())
@@ -38,18 +38,18 @@ def to_member(request: Request, body_bytes: int, default_host: bytes, via: bytes
     return h11.Request(method=request.method, target=target.encode("latin-1"), headers=fields)
 
 
-def to_client(response: h11.Response, *, allows_origin: bool) -> Fields:
+def response_headers(response: h11.Response, *, allows_origin: bool) -> Fields:
     """A browser gets the member's CORS headers only if the proxy's --cors allows its origin too."""
-    fields = _without(response.headers.raw_items(), _NOT_TO_CLIENTS)
+    fields = _strip_headers(response.headers.raw_items(), _DROPPED_RESPONSE_HEADERS)
     return [field for field in fields if allows_origin or not field[0].lower().startswith(b"access-control-")]
 
 
-def has_passed(request: Request, via: bytes) -> bool:
+def is_looped(request: Request, via: bytes) -> bool:
     """Whether this proxy has forwarded the request before."""
     return any(via.decode() in value for value in field_values(request.exchange.headers, b"via"))
 
 
-def _without(fields: Fields, names: frozenset[bytes]) -> list[tuple[bytes, bytes]]:
+def _strip_headers(fields: Fields, names: frozenset[bytes]) -> list[tuple[bytes, bytes]]:
     listed = {
         token.strip() for name, value in fields if name.lower() == b"connection" for token in value.lower().split(b",")
     }

@@ -31,17 +31,17 @@ class Metrics:
             registry=registry,
         )
 
-    def received(self, method: str) -> None:
+    def count_received(self, method: str) -> None:
         self._requests.labels(_label(method)).inc()
 
-    def handled(self, method: str, status: int, duration_s: float) -> None:
+    def count_handled(self, method: str, status: int, duration_s: float) -> None:
         self._handled.labels(_label(method), status).inc()
         self._duration.labels(_label(method)).observe(duration_s)
 
-    def dropped(self, method: str, error: str) -> None:
+    def count_dropped(self, method: str, error: str) -> None:
         self._dropped.labels(_label(method), error).inc()
 
-    def page(self) -> bytes:
+    def render(self) -> bytes:
         return page_of(self._registry)
 
 

@@ -16,12 +16,12 @@ import uvloop
 from kvorum import __version__
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, ProxyMode
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.processes import listeners
 from kvorum.node.processes.child import Listener, ListenerKind
 from kvorum.node.start.discovery import discover
 from kvorum.node.v2proxy import contexts, state
-from kvorum.node.v2proxy.clients import Clients, Serve
+from kvorum.node.v2proxy.clients import ClientConnections, Serve
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.forward import Forwarder
 from kvorum.node.v2proxy.metrics import Metrics
@@ -52,10 +52,10 @@ def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
     gc.enable()
     datadir.prepare_proxy(config.data_dir, log)
     tls.prepare(config, log)
-    places = [place for place in listeners.wanted(config) if place[1] is not ListenerKind.PEERS]
-    bound = listeners.bind(places, config.socket_reuse_port)
+    addresses = [address for address in listeners.wanted(config) if address[1] is not ListenerKind.PEERS]
+    bound = listeners.bind(addresses, config.socket_reuse_port)
     try:
-        peers = _peers(config, log)
+        peers = _initial_peer_urls(config, log)
         lock_fd = datadir.lock_proxy(config.data_dir)
         try:
             listeners.listen(bound)
@@ -67,7 +67,7 @@ def run(config: Config, environ: Mapping[str, str], log: Logger) -> int:
         listeners.close(bound)
 
 
-def _peers(config: Config, log: Logger) -> list[Url]:
+def _initial_peer_urls(config: Config, log: Logger) -> list[Url]:
     peers = state.read_peers(config.data_dir)
     if peers:
         log.info("using the peer URLs saved in the data directory; bootstrap flags are ignored")
@@ -97,14 +97,16 @@ async def _serve(
     settings = config.v2_proxy
     read_only = settings.mode is ProxyMode.READONLY
     endpoints, metrics = Endpoints(settings.failure_wait_s, random.shuffle), Metrics()
-    pool = Pool(contexts.to_client_urls(config, log), settings)
+    pool = Pool(contexts.member_client_context(config, log), settings)
     forwarder = Forwarder(endpoints, pool, metrics, config.max_request_bytes, log)
     routes = Routes(endpoints, forwarder, metrics, read_only=read_only)
-    refresher = Refresher(config, peers, endpoints, contexts.connecting(config.peer_tls, log), log)
-    clients = Clients(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))
-    opened = [
-        await _open([one for one in bound if one.fd == fd], clients, routes, config, log)
-        for fd in dict.fromkeys(one.fd for one in bound)
+    refresher = Refresher(config, peers, endpoints, contexts.dial_context(config.peer_tls, log), log)
+    clients = ClientConnections(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))
+    servers = [
+        await _serve_socket(
+            [bound_listener for bound_listener in bound if bound_listener.fd == fd], clients, routes, config, log
+        )
+        for fd in dict.fromkeys(bound_listener.fd for bound_listener in bound)
     ]
     log.info(
         "starting a v2 proxy",
@@ -112,7 +114,7 @@ async def _serve(
         read_only=read_only,
         data_dir=config.data_dir,
         peer_urls=[str(url) for url in peers],
-        listen_urls=[str(one.url) for one in bound],
+        listen_urls=[str(bound_listener.url) for bound_listener in bound],
     )
 
     def on_ready() -> None:
@@ -120,15 +122,15 @@ async def _serve(
         notify_ready(environ, log)
 
     tasks = [loop.create_task(refresher.run(on_ready)), loop.create_task(_tick(clients, pool, log))]
-    waited: list[asyncio.Future[int] | asyncio.Task[NoReturn]] = [stopped, *tasks]
-    await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
+    awaitables: list[asyncio.Future[int] | asyncio.Task[NoReturn]] = [stopped, *tasks]
+    await asyncio.wait(awaitables, return_when=asyncio.FIRST_COMPLETED)
     for task in tasks:
         if task.done():
             raise StartFailed(f"the proxy cannot continue: {task.exception()!r}")
         task.cancel()
     log.info("received signal; shutting down", signal=signal.Signals(stopped.result()).name)
     notify_stopping(environ, log)
-    for listener in opened:
+    for listener in servers:
         listener.close()
     listeners.release(bound)
     clients.drain()
@@ -139,36 +141,39 @@ async def _serve(
     return stopped.result()
 
 
-async def _tick(clients: Clients, pool: Pool, log: Logger) -> NoReturn:
-    descriptors = FdMonitor(log)
+async def _tick(clients: ClientConnections, pool: Pool, log: Logger) -> NoReturn:
+    fd_monitor = FdMonitor(log)
     while True:
         await asyncio.sleep(TICK_S)
         now_s = asyncio.get_running_loop().time()
         clients.tick(now_s)
         pool.expire(now_s)
-        descriptors.look(now_s)
+        fd_monitor.look(now_s)
 
 
-async def _open(
-    sharing: Sequence[Listener], clients: Clients, routes: Routes, config: Config, log: Logger
+async def _serve_socket(
+    socket_listeners: Sequence[Listener], clients: ClientConnections, routes: Routes, config: Config, log: Logger
 ) -> asyncio.Server | TlsListener:
     """Serves one socket, which a TLS and a plaintext listener may share."""
 
     def handler(listener: Listener) -> Serve:
         if listener.serves is ListenerKind.METRICS:
             return routes.serve_monitor
-        access = Access(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
+        access = HttpAccess(cors=config.cors, hosts=config.host_whitelist, tls=listener.is_secure)
         return partial(routes.serve_client, access)
 
     loop = asyncio.get_running_loop()
-    sock = socket.socket(fileno=os.dup(sharing[0].fd))
+    sock = socket.socket(fileno=os.dup(socket_listeners[0].fd))
     sock.setblocking(False)
-    factories = {one.is_secure: partial(clients.protocol, handler(one)) for one in sharing}
+    factories = {
+        bound_listener.is_secure: partial(clients.protocol, handler(bound_listener))
+        for bound_listener in socket_listeners
+    }
     if True in factories:
         assert config.client_tls is not None, "a secure listener without TLS settings"
-        refusals = RejectionLog(log, "rejected connection on client endpoint", loop.time)
-        secure = contexts.listening(config.client_tls, log)
-        return TlsListener(sock, secure, factories[True], refusals, log, plain=factories.get(False))
+        rejection_log = RejectionLog(log, "rejected connection on client endpoint", loop.time)
+        secure = contexts.listener_context(config.client_tls, log)
+        return TlsListener(sock, secure, factories[True], rejection_log, log, plain=factories.get(False))
     if sock.family == socket.AF_UNIX:
         return await loop.create_unix_server(factories[False], sock=sock, backlog=listeners.BACKLOG)
     return await loop.create_server(factories[False], sock=sock, backlog=listeners.BACKLOG)

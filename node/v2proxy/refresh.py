@@ -12,7 +12,7 @@ from kvorum.node.datadir import DataDirError
 from kvorum.node.start.remote_cluster import RemoteMember, read_members
 from kvorum.node.v2proxy import state
 from kvorum.node.v2proxy.endpoints import Endpoints, client_urls
-from kvorum.node.v2proxy.upstream import FAILURES, connect, host_header, reason
+from kvorum.node.v2proxy.upstream import CONNECTION_ERRORS, connect, error_text, host_header
 from kvorum.telemetry.log import Logger
 from kvorum.urls import Url, parse_url
 
@@ -43,25 +43,25 @@ class Refresher:
         is_ready = False
         while True:
             await self._refresh()
-            if self._endpoints.known and not is_ready:
+            if self._endpoints.urls and not is_ready:
                 is_ready = True
                 on_ready()
-            await asyncio.sleep(interval_s if self._endpoints.known else min(interval_s, RETRY_S))
+            await asyncio.sleep(interval_s if self._endpoints.urls else min(interval_s, RETRY_S))
 
     async def _refresh(self) -> None:
         for peer in self._peers:
             try:
-                members = await self._ask(peer)
+                members = await self._fetch_members(peer)
                 urls = client_urls(members)
-            except (*FAILURES, ValueError, h11.LocalProtocolError) as error:
-                if self._errors.get(peer) != reason(error):
-                    self._log.warn("failed to get cluster response", address=f"{peer}/members", error=reason(error))
-                self._errors[peer] = reason(error)
+            except (*CONNECTION_ERRORS, ValueError, h11.LocalProtocolError) as error:
+                if self._errors.get(peer) != error_text(error):
+                    self._log.warn("failed to get cluster response", address=f"{peer}/members", error=error_text(error))
+                self._errors[peer] = error_text(error)
                 continue
             self._errors.pop(peer, None)
             if not urls:  # this member is still starting
                 continue
-            if set(urls) != set(self._endpoints.known):
+            if set(urls) != set(self._endpoints.urls):
                 self._log.info("proxy endpoints changed", endpoints=sorted(map(str, urls)))
             self._endpoints.replace(urls)
             self._peers = sorted({parse_url(url) for member in members for url in member.peer_urls}) or self._peers
@@ -69,12 +69,12 @@ class Refresher:
             await self._save()
             return
 
-    async def _ask(self, peer: Url) -> tuple[RemoteMember, ...]:
+    async def _fetch_members(self, peer: Url) -> tuple[RemoteMember, ...]:
         async with asyncio.timeout(TIMEOUT_S):
             connection = await connect(peer, self._tls, self._config.v2_proxy, self._config.peer_tls.local_host)
             try:
                 request = h11.Request(method="GET", target="/members", headers=[(b"Host", host_header(peer))])
-                response = await connection.ask(request, b"")
+                response = await connection.send_request(request, b"")
                 if response.status_code != 200:
                     raise ValueError(f"status {response.status_code}")
                 return read_members(await connection.read_all(MEMBERS_MAX_BYTES))

@@ -4,7 +4,7 @@ from typing import Final
 
 import orjson
 
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.forward import Forwarder
 from kvorum.node.v2proxy.metrics import Metrics
@@ -23,7 +23,7 @@ class Routes:
         self._metrics = metrics
         self._read_only = read_only
 
-    def serve_client(self, access: Access, exchange: Exchange) -> None:
+    def serve_client(self, access: HttpAccess, exchange: Exchange) -> None:
         request = access.admit(exchange)
         if request is None:
             return
@@ -34,7 +34,7 @@ class Routes:
         elif request.path != CONFIG_PATH:
             self._forwarder.forward(request)
         elif request.only("GET"):
-            page = {"endpoints": [str(url) for url in self._endpoints.known]}
+            page = {"endpoints": [str(url) for url in self._endpoints.urls]}
             request.respond(200, (JSON,), orjson.dumps(page, option=orjson.OPT_APPEND_NEWLINE))
 
     def serve_monitor(self, exchange: Exchange) -> None:
@@ -49,4 +49,4 @@ class Routes:
 
     def _serve_metrics(self, request: Request) -> None:
         if request.only("GET"):
-            request.respond(200, (METRICS_TYPE,), self._metrics.page())
+            request.respond(200, (METRICS_TYPE,), self._metrics.render())

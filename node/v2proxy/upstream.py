@@ -13,7 +13,7 @@ from kvorum.node.config import V2Proxy
 from kvorum.urls import Url
 from kvorum.wire.tls.listener import HANDSHAKE_S
 
-FAILURES: Final = (OSError, UnicodeError, h11.RemoteProtocolError)
+CONNECTION_ERRORS: Final = (OSError, UnicodeError, h11.RemoteProtocolError)
 """The errors of a connection. OSError includes timeouts and TLS; UnicodeError comes from an invalid host name."""
 
 READ_BYTES: Final = 64 * 1024
@@ -22,16 +22,16 @@ READ_BYTES: Final = 64 * 1024
 IDLE_MAX: Final = 128
 """Idle connections per URL."""
 
-IDLE_S: Final = 30.0
+IDLE_TIMEOUT_S: Final = 30.0
 """Well below a member's idle timeout: a write that crosses the member's close fails and cannot be repeated."""
 
 
-def reason(error: BaseException) -> str:
+def error_text(error: BaseException) -> str:
     return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
 
 
 class Connection:
-    """One request at a time. Methods raise FAILURES."""
+    """One request at a time. Methods raise CONNECTION_ERRORS."""
 
     def __init__(self, url: Url, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, settings: V2Proxy) -> None:
         self.url = url
@@ -45,7 +45,7 @@ class Connection:
     def is_open(self) -> bool:
         return not (self._reader.at_eof() or self._writer.is_closing())
 
-    async def ask(self, request: h11.Request, body: bytes | bytearray) -> h11.Response:
+    async def send_request(self, request: h11.Request, body: bytes | bytearray) -> h11.Response:
         """Sends a request, and returns the head of the response."""
         if self._writer.is_closing():  # uvloop would raise RuntimeError
             raise ConnectionResetError("connection closed")
@@ -53,14 +53,14 @@ class Connection:
         self._writer.write(b"".join(self._h11.send(event) or b"" for event in events))
         async with asyncio.timeout(self._settings.write_timeout_s):
             await self._writer.drain()
-        response = await self._next()
+        response = await self._next_event()
         if not isinstance(response, h11.Response):  # Expect and Upgrade are not forwarded
             raise h11.RemoteProtocolError("unexpected informational response")
         return response
 
     async def read(self) -> bytes:
         """The next part of the response's body; empty at its end."""
-        event = await self._next()
+        event = await self._next_event()
         return bytes(event.data) if isinstance(event, h11.Data) else b""
 
     async def read_all(self, limit_bytes: int) -> bytes:
@@ -84,7 +84,7 @@ class Connection:
         """The member cancels an open request when it sees this."""
         self._writer.transport.abort()
 
-    async def _next(self) -> object:
+    async def _next_event(self) -> object:
         while (event := self._h11.next_event()) is h11.NEED_DATA:
             async with asyncio.timeout(self._settings.read_timeout_s):
                 data = await self._reader.read(READ_BYTES)
@@ -95,7 +95,7 @@ class Connection:
 
 
 async def connect(url: Url, tls: ssl.SSLContext, settings: V2Proxy, local_host: str = "") -> Connection:
-    """`local_host` is the source address, if it is set and of the URL's address family. Raises FAILURES."""
+    """`local_host` is the source address, if it is set and of the URL's address family. Raises CONNECTION_ERRORS."""
     async with asyncio.timeout(settings.dial_timeout_s):
         sock = await _dial(url, local_host)
     if not url.is_secure:
@@ -108,18 +108,18 @@ async def connect(url: Url, tls: ssl.SSLContext, settings: V2Proxy, local_host: 
 
 async def _dial(url: Url, local_host: str) -> socket.socket:
     if url.is_unix:
-        return await _connected(socket.AF_UNIX, url.socket_path, "")
+        return await _connect_socket(socket.AF_UNIX, url.socket_path, "")
     host, port = url.address
     if len(port) > 5 or int(port or "0") > 65535:
         raise OSError(f"invalid port {port}")
     *others, last = await asyncio.get_running_loop().getaddrinfo(host, int(port or "0"), type=socket.SOCK_STREAM)
     for family, *_, address in others:
         with suppress(OSError):  # the last address reports its error
-            return await _connected(family, address, local_host)
-    return await _connected(last[0], last[4], local_host)
+            return await _connect_socket(family, address, local_host)
+    return await _connect_socket(last[0], last[4], local_host)
 
 
-async def _connected(family: int, address: str | tuple[object, ...], local_host: str) -> socket.socket:
+async def _connect_socket(family: int, address: str | tuple[object, ...], local_host: str) -> socket.socket:
     sock = socket.socket(family)
     try:
         sock.setblocking(False)
@@ -145,8 +145,8 @@ class Pool:
         self._settings = settings
         self._idle: dict[Url, list[tuple[float, Connection]]] = {}
 
-    async def take(self, url: Url, *, fresh: bool = False) -> Connection:
-        """Raises FAILURES, with nothing sent."""
+    async def acquire(self, url: Url, *, fresh: bool = False) -> Connection:
+        """Raises CONNECTION_ERRORS, with nothing sent."""
         while not fresh and self._idle.get(url):
             _, connection = self._idle[url].pop()
             if connection.is_open:
@@ -158,7 +158,7 @@ class Pool:
         """Keeps the connection if its response has ended, and closes it otherwise."""
         idle = self._idle.setdefault(connection.url, [])
         if len(idle) < IDLE_MAX and connection.recycle():
-            idle.append((now_s + IDLE_S, connection))
+            idle.append((now_s + IDLE_TIMEOUT_S, connection))
         else:
             connection.close()
 

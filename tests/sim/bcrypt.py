@@ -27,4 +27,4 @@ class SimulatedBcrypt:
         hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
         made = (SETTINGS + password).ljust(HASH_BYTES, b".")
         answer = HEAD.pack(number, 1) + made if length <= len(SETTINGS) else HEAD.pack(number, hashed == made)
-        self._worker.later(self._random.uniform(0.001, 0.1), lambda: self.passwords.on_answer(answer))
+        self._worker.later(self._random.uniform(0.001, 0.1), lambda: self.passwords.on_result(answer))

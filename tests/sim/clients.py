@@ -111,7 +111,7 @@ class Call:
         """See Sink."""
         self._scheduler.after(delay_s(self._scheduler), lambda: self._end(Status(code, text)))
 
-    def when_gone(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
         """See WaitingSink."""
         self._gone = gone
 

@@ -11,10 +11,10 @@ from typing import Any, Protocol
 
 from kvorum import API_VERSION, errors, methods
 from kvorum.node.config import Config
-from kvorum.node.front.auth.tokens import MemberTokens
+from kvorum.node.front.auth.tokens import SimpleTokenProvider
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.leader_history import LeaderHistory
-from kvorum.node.front.member import Limits, Member, guarded
+from kvorum.node.front.member import Limits, Member, with_admission
 from kvorum.node.front.publish import Publisher
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance
 from kvorum.node.front.services.auth import Authenticator
@@ -186,21 +186,25 @@ class SimulatedFront:
             call_later=worker.later,
             now=worker.now,
             timeout_s=limits.request_timeout_s,
-            late=self._leaders.why_late,
+            timeout_error=self._leaders.timeout_error,
         )
         states = self._states = StateQueries(links.send_control, worker.later)
         self.member = Member(member_id, cluster_id, limits, self.calls)
-        self.member.knows_certificates = True
-        tokens = self.member.tokens = MemberTokens(self.calls, worker.later, config.auth_tokens.ttl_s, random.choice)
+        self.member.client_cert_auth = True
+        tokens = self.member.tokens = SimpleTokenProvider(
+            self.calls, worker.later, config.auth_tokens.ttl_s, random.choice
+        )
         passwords = SimulatedBcrypt(worker, random).passwords
         logins = Authenticator(self.calls, tokens, passwords)
         self.unary = {
-            **auth.unary(self.member, passwords),
-            methods.AUTHENTICATE: guarded(self.member, logins.authenticate),
-            **kv.unary(self.member),
-            **lease.unary(self.member, lambda: random.getrandbits(63)),
-            **maintenance.unary(self.member, states),
-            **cluster.unary(self.member, max_learners=config.max_learners, unix_s=lambda: 1.7e9 + scheduler.now_s),
+            **auth.unary_handlers(self.member, passwords),
+            methods.AUTHENTICATE: with_admission(self.member, logins.authenticate),
+            **kv.unary_handlers(self.member),
+            **lease.unary_handlers(self.member, lambda: random.getrandbits(63)),
+            **maintenance.unary_handlers(self.member, states),
+            **cluster.unary_handlers(
+                self.member, max_learners=config.max_learners, unix_s=lambda: 1.7e9 + scheduler.now_s
+            ),
         }
         self.v2 = V2Routes(config, self.member, passwords, self.unary, states, lambda: int(scheduler.now_s * 1e9))
         self.calls.on_v2_event = self.v2.watches.on_event
@@ -216,8 +220,8 @@ class SimulatedFront:
         self.watches = WatchService(self.deliveries)
         self._openers: dict[str, Callable[[Any, Any], Any]] = {
             "Watch": self.watches.open,
-            "LeaseKeepAlive": lease.keep_alive(self.member),
-            "RangeStream": kv.range_stream(self.member),
+            "LeaseKeepAlive": lease.keep_alive_opener(self.member),
+            "RangeStream": kv.range_stream_opener(self.member),
         }
         self._asked_snapshots = 0
         self._snapshots: dict[int, Callable[[str | None], None]] = {}
@@ -292,7 +296,7 @@ class SimulatedFront:
                 self.calls.on_replies(frame.data)
             else:
                 assert frame.kind == Kind.DELIVERIES, f"a front got a frame of kind {frame.kind}"
-                self.deliveries.on_deliveries(frame.data, is_alone=True)
+                self.deliveries.on_deliveries(frame.data, is_only_frame=True)
             links.consume(frame.sender, frame.kind, frame.end - frame.start)
         while self._soon:
             self._soon.popleft()()
@@ -304,7 +308,7 @@ class SimulatedFront:
         self.member.leader = leader
         self._leaders.on_leadership(leader, self.worker.now())
         self.calls.leader_reads.on_leader(leader)
-        self._announcement.go_on()
+        self._announcement.advance()
 
     def _tick(self) -> None:
         self.worker.later(TICK_S, self._tick)
@@ -312,15 +316,15 @@ class SimulatedFront:
         if oldest_s is not None and self.worker.now() - oldest_s > self.member.limits.request_timeout_s / 2:
             self._states.query({Process.RAFT}, self._on_raft_state)
         self.calls.expire()
-        self._announcement.go_on()
+        self._announcement.advance()
 
     def _on_raft_state(self, states: States) -> None:
         connected = states.get(Process.RAFT, {}).get("connected_since")
         self._leaders.connected_since = None if connected is None else dict(connected)
 
     def _check_leader(self) -> None:
-        if self._leaders.check():
-            self.watches.end_leaderless()
+        if self._leaders.check_leaderless():
+            self.watches.close_leaderless()
             for stream in list(self.member.leader_streams):
                 stream.stop(errors.NO_LEADER)
         self.worker.later(self._config.election_timeout_s, self._check_leader)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvorum.node.front.watch.service import CHANGED_MEANWHILE
+from kvorum.node.front.watch.service import AUTH_CHANGED_REASON
 from kvorum.pb.rpc_pb2 import (
     WatchCancelRequest,
     WatchCreateRequest,
@@ -188,7 +188,7 @@ class _WatchStream:
         answer = WatchResponse.FromString(message)
         watch_id = answer.watch_id
         if answer.created and answer.canceled:
-            assert answer.cancel_reason == CHANGED_MEANWHILE, answer  # users have just been turned on
+            assert answer.cancel_reason == AUTH_CHANGED_REASON, answer  # users have just been turned on
             self._leave()
         elif answer.created:
             self._created.add(watch_id)

@@ -39,19 +39,19 @@ TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes
 MAX_WAITING: Final = 2000
 """Limit on waiting callers; further ones are rejected immediately."""
 
-GONE: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
+WORKER_EXITED: Final = Status(Code.UNAVAILABLE, "the password hashing process has exited")
 
 HEAD: Final = struct.Struct("<QB")
 """Packet header: the job number and the length of the hash that precedes the password."""
 
 _PACKET_BYTES: Final = 512
 
-Done = Callable[[Any], None]
+ResultCallback = Callable[[Any], None]
 """Gets the result, or a Status."""
 
 
 class Worker(Protocol):
-    """The interface of the hashing worker. Results go to `PasswordQueue.on_answer`."""
+    """The interface of the hashing worker. Results go to `PasswordQueue.on_result`."""
 
     slots: int
     """Maximum concurrent jobs."""
@@ -63,13 +63,13 @@ class Worker(Protocol):
 class _Job:
     """A password to hash or verify, and the callers waiting for it."""
 
-    __slots__ = ("alike", "callers", "hashed", "password")
+    __slots__ = ("callers", "dedup_key", "hashed", "password")
 
-    def __init__(self, password: bytes, hashed: bytes | None, alike: tuple[bytes, bytes] | None = None) -> None:
-        self.alike = alike
+    def __init__(self, password: bytes, hashed: bytes | None, dedup_key: tuple[bytes, bytes] | None = None) -> None:
+        self.dedup_key = dedup_key
         self.password = password
         self.hashed = hashed
-        self.callers: dict[int, Done] = {}
+        self.callers: dict[int, ResultCallback] = {}
 
 
 class PasswordQueue:
@@ -84,134 +84,133 @@ class PasswordQueue:
         self._worker = worker
         self._waiting: dict[int, _Job] = {}
         self._running: dict[int, _Job] = {}
-        self._alike: dict[tuple[bytes, bytes], int] = {}
-        self._next = 1
-        self._callers = 0
+        self._job_ids_by_key: dict[tuple[bytes, bytes], int] = {}
+        self._next_id = 1
+        self._caller_count = 0
 
     @property
     def waiting(self) -> int:
-        """The number of waiting callers."""
-        return self._callers
+        return self._caller_count
 
-    def hash(self, password: str, done: Done) -> None:
-        """Calls `done` with the bcrypt hash or an error Status."""
-        text = password.encode()
-        if len(text) > HASH_MAX_BYTES:
-            done(TOO_LONG)
-        elif self._callers >= MAX_WAITING:
-            done(errors.REQUEST_TOO_MANY_REQUESTS)
+    def hash(self, password: str, on_done: ResultCallback) -> None:
+        """Calls `on_done` with the bcrypt hash or an error Status."""
+        encoded = password.encode()
+        if len(encoded) > HASH_MAX_BYTES:
+            on_done(TOO_LONG)
+        elif self._caller_count >= MAX_WAITING:
+            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            self._add(_Job(text, None), done)
+            self._enqueue(_Job(encoded, None), on_done)
 
-    def check(self, password: str, hashed: bytes, done: Done) -> Callable[[], None] | None:
-        """Calls `done` with whether the password matches, or with an error Status. An empty hash (unknown user) takes
-        as long to fail as any other.
+    def verify(self, password: str, hashed: bytes, on_done: ResultCallback) -> Callable[[], None] | None:
+        """Calls `on_done` with whether the password matches, or with an error Status. An empty hash (unknown user)
+        takes as long to fail as any other.
 
-        Returns a cancel function, or None if `done` was already called.
+        Returns a cancel function, or None if `on_done` was already called.
         """
-        if self._callers >= MAX_WAITING:
-            done(errors.REQUEST_TOO_MANY_REQUESTS)
+        if self._caller_count >= MAX_WAITING:
+            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
             return None
-        text = password.encode()[:HASH_MAX_BYTES]
-        alike = (text, hashed)
-        number = self._alike.get(alike)
-        if number is None:
-            number = self._alike[alike] = self._next
-            caller = self._add(_Job(text, hashed, alike), done)
+        encoded = password.encode()[:HASH_MAX_BYTES]
+        dedup_key = (encoded, hashed)
+        job_id = self._job_ids_by_key.get(dedup_key)
+        if job_id is None:
+            job_id = self._job_ids_by_key[dedup_key] = self._next_id
+            caller = self._enqueue(_Job(encoded, hashed, dedup_key), on_done)
         else:
-            caller = self._join(self._waiting.get(number) or self._running[number], done)
-        return lambda: self._leave(number, caller)
+            caller = self._add_caller(self._waiting.get(job_id) or self._running[job_id], on_done)
+        return lambda: self._remove_caller(job_id, caller)
 
     def for_keyspace(self) -> PasswordQueue:
         """A queue that passes one job at a time to this one, so that a tenant's logins cannot starve the others."""
-        worker = _OneAtATime(self._add)
+        worker = _SerialWorker(self._enqueue)
         queue = PasswordQueue(self._cost, worker)
         worker.queue = weakref.ref(queue)
         return queue
 
-    def on_answer(self, packet: bytes) -> None:
+    def on_result(self, packet: bytes) -> None:
         """Handles a result from the worker."""
-        number, is_right = HEAD.unpack_from(packet)
-        job = self._running.pop(number)
-        self._forget(job)
-        self._go_on()
-        result = bool(is_right) if job.hashed is not None else packet[HEAD.size :].decode()
-        self._answer(job, result)
+        job_id, matches = HEAD.unpack_from(packet)
+        job = self._running.pop(job_id)
+        self._remove_dedup_key(job)
+        self._dispatch()
+        result = bool(matches) if job.hashed is not None else packet[HEAD.size :].decode()
+        self._notify_callers(job, result)
 
-    def on_worker_gone(self, status: Status = GONE) -> None:
+    def on_worker_exit(self, status: Status = WORKER_EXITED) -> None:
         """The worker exited or did not start, and its jobs are lost; the next job starts a new one."""
         lost, self._running = self._running, {}
         for job in lost.values():
-            self._forget(job)
-            self._answer(job, status)
-        self._go_on()
+            self._remove_dedup_key(job)
+            self._notify_callers(job, status)
+        self._dispatch()
 
-    def _add(self, job: _Job, done: Done) -> int:
-        self._waiting[self._next] = job
-        self._next += 1
-        caller = self._join(job, done)
-        self._go_on()
+    def _enqueue(self, job: _Job, on_done: ResultCallback) -> int:
+        self._waiting[self._next_id] = job
+        self._next_id += 1
+        caller = self._add_caller(job, on_done)
+        self._dispatch()
         return caller
 
-    def _join(self, job: _Job, done: Done) -> int:
-        caller = self._next
-        self._next += 1
-        job.callers[caller] = done
-        self._callers += 1
+    def _add_caller(self, job: _Job, on_done: ResultCallback) -> int:
+        caller = self._next_id
+        self._next_id += 1
+        job.callers[caller] = on_done
+        self._caller_count += 1
         return caller
 
-    def _leave(self, number: int, caller: int) -> None:
-        job = self._waiting.get(number) or self._running.get(number)
+    def _remove_caller(self, job_id: int, caller: int) -> None:
+        job = self._waiting.get(job_id) or self._running.get(job_id)
         if job is not None and job.callers.pop(caller, None) is not None:
-            self._callers -= 1
-            if not job.callers and self._waiting.pop(number, None) is not None:
-                self._forget(job)
+            self._caller_count -= 1
+            if not job.callers and self._waiting.pop(job_id, None) is not None:
+                self._remove_dedup_key(job)
 
-    def _forget(self, job: _Job) -> None:
-        if job.alike is not None:
-            del self._alike[job.alike]
+    def _remove_dedup_key(self, job: _Job) -> None:
+        if job.dedup_key is not None:
+            del self._job_ids_by_key[job.dedup_key]
 
-    def _answer(self, job: _Job, result: object) -> None:
-        self._callers -= len(job.callers)
-        for done in job.callers.values():
-            done(result)
+    def _notify_callers(self, job: _Job, result: object) -> None:
+        self._caller_count -= len(job.callers)
+        for on_done in job.callers.values():
+            on_done(result)
 
-    def _go_on(self) -> None:
+    def _dispatch(self) -> None:
         while self._waiting and len(self._running) < self._worker.slots:
-            number = next(iter(self._waiting))
-            job = self._running[number] = self._waiting.pop(number)
-            self._worker.send(self._packet(number, job))
+            job_id = next(iter(self._waiting))
+            job = self._running[job_id] = self._waiting.pop(job_id)
+            self._worker.send(self._encode_job(job_id, job))
 
-    def _packet(self, number: int, job: _Job) -> bytes:
+    def _encode_job(self, job_id: int, job: _Job) -> bytes:
         """Encodes a job. bcrypt settings without a hash request a new hash."""
         hashed = settings = b"$2a$%02d$" % self._cost
         if job.hashed is not None:
             hashed = job.hashed if 0 < cost_of(job.hashed) <= self.max_cost else settings + b"." * 53  # a dummy hash
-        return HEAD.pack(number, len(hashed)) + hashed + job.password
+        return HEAD.pack(job_id, len(hashed)) + hashed + job.password
 
 
-class _OneAtATime:
+class _SerialWorker:
     """The Worker of a keyspace's queue."""
 
     slots = 1
     queue: Callable[[], PasswordQueue | None]
 
-    def __init__(self, add: Callable[[_Job, Done], int]) -> None:
-        self._add = add
+    def __init__(self, enqueue: Callable[[_Job, ResultCallback], int]) -> None:
+        self._enqueue = enqueue
 
     def send(self, packet: bytes) -> None:
         queue = self.queue()
         assert queue is not None
-        number, length = HEAD.unpack_from(packet)
+        job_id, length = HEAD.unpack_from(packet)
         hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
 
-        def done(result: Status | str | bool) -> None:
+        def on_done(result: Status | str | bool) -> None:
             if isinstance(result, Status):
-                queue.on_worker_gone(result)
+                queue.on_worker_exit(result)
             else:
-                queue.on_answer(HEAD.pack(number, bool(result)) + (result.encode() if isinstance(result, str) else b""))
+                queue.on_result(HEAD.pack(job_id, bool(result)) + (result.encode() if isinstance(result, str) else b""))
 
-        self._add(_Job(password, hashed if cost_of(hashed) else None), done)
+        self._enqueue(_Job(password, hashed if cost_of(hashed) else None), on_done)
 
 
 def cost_of(hashed: bytes) -> int:
@@ -254,10 +253,9 @@ class PasswordProcess:
     def _fail_jobs(self, reason: str) -> None:
         assert self.passwords is not None
         self._is_failing = False
-        self.passwords.on_worker_gone(Status(Code.UNAVAILABLE, f"cannot start the password hashing process: {reason}"))
+        self.passwords.on_worker_exit(Status(Code.UNAVAILABLE, f"cannot start the password hashing process: {reason}"))
 
     def send(self, packet: bytes) -> None:
-        """See Worker."""
         if (sock := self.start()) is not None:
             with suppress(ConnectionError):  # if it just exited, the event loop will notice
                 sock.send(packet)
@@ -275,19 +273,19 @@ class PasswordProcess:
             self._child = None
 
     def _spawn(self) -> socket.socket:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            arguments = (os.getpid(), HeldFile(theirs.fileno()), self._threads)
+        parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end:
+            arguments = (os.getpid(), HeldFile(child_end.fileno()), self._threads)
             child = ChildProcess(_serve, arguments, "kvorum-passwords")
             try:
                 child.start()
             except OSError:
-                ours.close()
+                parent_end.close()
                 raise
         self._child = child
-        ours.setblocking(False)
-        self._add_reader(ours.fileno(), self._on_readable)
-        return ours
+        parent_end.setblocking(False)
+        self._add_reader(parent_end.fileno(), self._on_readable)
+        return parent_end
 
     def _on_readable(self) -> None:
         assert self._socket is not None
@@ -299,10 +297,10 @@ class PasswordProcess:
         except ConnectionError:
             packet = b""
         if packet:
-            self.passwords.on_answer(packet)
+            self.passwords.on_result(packet)
         else:
             self.close()
-            self.passwords.on_worker_gone()
+            self.passwords.on_worker_exit()
 
 
 def _serve(parent_pid: int, link: HeldFile, threads: int) -> None:
@@ -324,14 +322,14 @@ def _do_jobs(sock: socket.socket, jobs: SimpleQueue[bytes]) -> None:
 def _do_job(sock: socket.socket, packet: bytes) -> None:
     import bcrypt  # only the subprocess needs it
 
-    number, length = HEAD.unpack_from(packet)
+    job_id, length = HEAD.unpack_from(packet)
     hashed, password = packet[HEAD.size : HEAD.size + length], packet[HEAD.size + length :]
     if length <= len(b"$2a$10$"):
-        made = bcrypt.hashpw(password, bcrypt.gensalt(int(hashed[4:6]), prefix=b"2a"))
-        sock.send(HEAD.pack(number, 1) + made)
+        new_hash = bcrypt.hashpw(password, bcrypt.gensalt(int(hashed[4:6]), prefix=b"2a"))
+        sock.send(HEAD.pack(job_id, 1) + new_hash)
         return
     try:
-        is_right = bcrypt.checkpw(password, hashed)
+        matches = bcrypt.checkpw(password, hashed)
     except ValueError:  # an invalid stored hash matches no password
-        is_right = False
-    sock.send(HEAD.pack(number, is_right))
+        matches = False
+    sock.send(HEAD.pack(job_id, matches))

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from kvorum.node.config import AuthTokens, TokenKind
-from kvorum.node.front.auth.tokens import MemberTokens, NoTokens, Tokens
+from kvorum.node.front.auth.tokens import NoTokens, SimpleTokenProvider, Tokens
 from kvorum.node.front.dispatch.interfaces import Calls
 from kvorum.runtime.side_thread import RunInThread
 from kvorum.timers import CallLater
@@ -17,7 +17,7 @@ def token_providers(
 ) -> Callable[[Calls, str], Tokens]:
     """Returns a factory, which takes a keyspace's calls and its `ID.epoch`, empty for the default keyspace."""
     if settings.kind is TokenKind.SIMPLE:
-        return lambda calls, _keyspace: MemberTokens(calls, call_later, settings.ttl_s)
+        return lambda calls, _keyspace: SimpleTokenProvider(calls, call_later, settings.ttl_s)
     if settings.kind is TokenKind.NONE:
         return lambda calls, _keyspace: NoTokens(calls)
     from kvorum.node.front.auth.jwt_tokens import JwtTokens, load_keys  # slow to import and rarely needed

@@ -22,10 +22,10 @@ LETTERS: Final = string.ascii_letters
 PREFIX_LETTERS: Final = 16
 """Length of a simple token's random prefix (A10)."""
 
-MAX_HELD: Final = 10_000
+MAX_WAITING: Final = 10_000
 """Limit on calls waiting for a token lookup."""
 
-Found = Callable[[bytes | Status], None]
+UserCallback = Callable[[bytes | Status], None]
 """Receives a packed user or an error."""
 
 
@@ -33,16 +33,16 @@ class Tokens(Protocol):
     """The interface of a token provider."""
 
     epoch: int
-    """Changes whenever cached `find` results must be discarded, to invalidate or refresh them."""
+    """Changes whenever cached `cached_user` results must be discarded, to invalidate or refresh them."""
 
-    def find(self, text: str) -> bytes | None:
+    def cached_user(self, token: str) -> bytes | None:
         """The token's packed user, if cached. Called for every request while authentication is enabled."""
 
-    def ask(self, text: str, done: Found) -> None:
-        """Resolves a token; may call `done` synchronously."""
+    def resolve(self, token: str, on_done: UserCallback) -> None:
+        """Resolves a token; may call `on_done` synchronously."""
 
-    def issue(self, name: str, hashed: bytes, revision: int, done: Callable[[bytes | Status], None]) -> None:
-        """Gives `done` the AuthenticateResponse for a user whose password has that hash at that auth revision."""
+    def issue(self, name: str, hashed: bytes, revision: int, on_done: Callable[[bytes | Status], None]) -> None:
+        """Gives `on_done` the AuthenticateResponse for a user whose password has that hash at that auth revision."""
 
 
 class NoTokens:
@@ -53,19 +53,17 @@ class NoTokens:
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
 
-    def find(self, _text: str) -> None:
+    def cached_user(self, _token: str) -> None:
         """See Tokens."""
 
-    def ask(self, _text: str, done: Found) -> None:
-        """See Tokens."""
-        done(errors.INVALID_AUTH_TOKEN)
+    def resolve(self, _token: str, on_done: UserCallback) -> None:
+        on_done(errors.INVALID_AUTH_TOKEN)
 
-    def issue(self, _name: str, _hashed: bytes, _revision: int, done: Callable[[bytes | Status], None]) -> None:
-        """See Tokens."""
-        answer_with("", self._calls, done)
+    def issue(self, _name: str, _hashed: bytes, _revision: int, on_done: Callable[[bytes | Status], None]) -> None:
+        respond_with_token("", self._calls, on_done)
 
 
-class MemberTokens:
+class SimpleTokenProvider:
     """The provider of simple tokens, which every member's apply process stores.
 
     Tokens in use are periodically looked up again in the background, so that apply refreshes their TTL.
@@ -82,109 +80,104 @@ class MemberTokens:
         self._period_s = min(1.0, ttl_s / 10)
         self._recent: dict[str, bytes] = {}  # used in this period
         self._older: dict[str, bytes] = {}  # last used in the previous period
-        self._asked: dict[str, list[Found]] = {}
-        self._held = 0
-        self._turning = False
+        self._lookups: dict[str, list[UserCallback]] = {}
+        self._waiting_count = 0
+        self._is_rotating = False
 
-    def find(self, text: str) -> bytes | None:
-        """See Tokens."""
-        who = self._recent.get(text)
-        if who is None:
-            who = self._older.pop(text, None)
-            if who is not None:
-                self._recent[text] = who
-                if text not in self._asked:
-                    self._ask(text, [])
-        return who
+    def cached_user(self, token: str) -> bytes | None:
+        user = self._recent.get(token)
+        if user is None:
+            user = self._older.pop(token, None)
+            if user is not None:
+                self._recent[token] = user
+                if token not in self._lookups:
+                    self._start_lookup(token, [])
+        return user
 
-    def ask(self, text: str, done: Found) -> None:
-        """See Tokens."""
-        if not text.isascii():
-            done(errors.INVALID_AUTH_TOKEN)
-        elif self._held >= MAX_HELD:
-            done(errors.REQUEST_TOO_MANY_REQUESTS)
+    def resolve(self, token: str, on_done: UserCallback) -> None:
+        if not token.isascii():
+            on_done(errors.INVALID_AUTH_TOKEN)
+        elif self._waiting_count >= MAX_WAITING:
+            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            self._held += 1
-            waiting = self._asked.get(text)
+            self._waiting_count += 1
+            waiting = self._lookups.get(token)
             if waiting is None:
-                self._ask(text, [done])
+                self._start_lookup(token, [on_done])
             else:
-                waiting.append(done)
+                waiting.append(on_done)
 
-    def issue(self, name: str, hashed: bytes, _revision: int, done: Callable[[bytes | Status], None]) -> None:
-        """See Tokens."""
+    def issue(self, name: str, hashed: bytes, _revision: int, on_done: Callable[[bytes | Status], None]) -> None:
         prefix = "".join([self._choose(LETTERS) for _ in range(PREFIX_LETTERS)])
         login = Login(name=name, hash=hashed, prefix=prefix)
-        self._calls.propose(CallbackSink(done), 0, Op.AUTHENTICATE, login.SerializeToString())
+        self._calls.propose(CallbackSink(on_done), 0, Op.AUTHENTICATE, login.SerializeToString())
 
-    def _ask(self, text: str, waiting: list[Found]) -> None:
-        self._asked[text] = waiting
-        look_up(self._calls, Op.TOKEN, text.encode(), 0, lambda found: self._on_found(text, found))
+    def _start_lookup(self, token: str, waiting: list[UserCallback]) -> None:
+        self._lookups[token] = waiting
+        read_with_retry(self._calls, Op.TOKEN, token.encode(), 0, lambda result: self._on_lookup_result(token, result))
 
-    def _on_found(self, text: str, found: bytes | Status) -> None:
-        waiting = self._asked.pop(text)
-        self._held -= len(waiting)
-        if isinstance(found, bytes):
-            self._recent[text] = found
-            if not self._turning:
-                self._turning = True
-                self._call_later(self._period_s, self._turn)
-        elif self._recent.pop(text, None) is not None:
+    def _on_lookup_result(self, token: str, result: bytes | Status) -> None:
+        waiting = self._lookups.pop(token)
+        self._waiting_count -= len(waiting)
+        if isinstance(result, bytes):
+            self._recent[token] = result
+            if not self._is_rotating:
+                self._is_rotating = True
+                self._call_later(self._period_s, self._rotate_cache)
+        elif self._recent.pop(token, None) is not None:
             self.epoch += 1
-        for done in waiting:
-            done(found)
+        for on_done in waiting:
+            on_done(result)
 
-    def _turn(self) -> None:
+    def _rotate_cache(self) -> None:
         """Starts the next cache period."""
         self.epoch += 1
         self._older = self._recent
         self._recent = {}
-        self._turning = bool(self._older)
-        if self._turning:
-            self._call_later(self._period_s, self._turn)
+        self._is_rotating = bool(self._older)
+        if self._is_rotating:
+            self._call_later(self._period_s, self._rotate_cache)
 
 
 class CallbackSink:
     """A Sink that passes the result of an internal request to a callback."""
 
-    __slots__ = ("_done",)
+    __slots__ = ("_on_done",)
 
-    def __init__(self, done: Callable[[Any], None]) -> None:
-        self._done = done
+    def __init__(self, on_done: Callable[[Any], None]) -> None:
+        self._on_done = on_done
 
     def reply(self, _token: int, message: bytes) -> None:
-        """See Sink."""
-        self._done(message)
+        self._on_done(message)
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        """See Sink."""
-        self._done(Status(code, text))
+        self._on_done(Status(code, text))
 
 
-def look_up(calls: Calls, op: Op, body: bytes, flags: int, done: Found) -> None:
+def read_with_retry(calls: Calls, op: Op, body: bytes, flags: int, on_done: UserCallback) -> None:
     """A read that authenticates a client, retried when the leader changes.
 
     The Go client retries neither a login nor a write that fails with `leader changed`, and a failed login cancels the
     watch that it was resuming.
     """
 
-    def on_response(found: bytes | Status) -> None:
-        if found == errors.LEADER_CHANGED:
-            look_up(calls, op, body, flags, done)
+    def on_response(result: bytes | Status) -> None:
+        if result == errors.LEADER_CHANGED:
+            read_with_retry(calls, op, body, flags, on_done)
         else:
-            done(found)
+            on_done(result)
 
     calls.read(CallbackSink(on_response), 0, op, body, flags)
 
 
-def answer_with(token: str, calls: Calls, done: Callable[[bytes | Status], None]) -> None:
+def respond_with_token(token: str, calls: Calls, on_done: Callable[[bytes | Status], None]) -> None:
     """Builds an AuthenticateResponse for a token issued by the front, with the header of an AuthStatus reply."""
 
     def on_status(reply: bytes | Status) -> None:
         if isinstance(reply, Status):
-            done(reply)
+            on_done(reply)
         else:
             response = AuthenticateResponse(header=AuthStatusResponse.FromString(reply).header, token=token)
-            done(response.SerializeToString())
+            on_done(response.SerializeToString())
 
     calls.read(CallbackSink(on_status), 0, Op.AUTH_STATUS, b"")

@@ -14,7 +14,7 @@ import orjson
 
 from kvorum import API_VERSION, __version__
 from kvorum.errors import Code
-from kvorum.node.front.console.history import KEPT, History, round_trips_ms
+from kvorum.node.front.console.history import MAX_SAMPLES, History, round_trips_ms
 from kvorum.node.links.frames import Process
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.timers import CallLater, Timer
@@ -22,13 +22,13 @@ from kvorum.timers import CallLater, Timer
 REPORT: Final = "/kvorum.Console/Report"
 """The member-to-member RPC for a `report`. The request is the time of the last known sample, as JSON."""
 
-FRESH_S: Final = 2.0
+CACHE_TTL_S: Final = 2.0
 """Reports are cached for this long."""
 
-OLD_S: Final = 15.0
+STALE_AFTER_S: Final = 15.0
 """Older reports, left from an earlier visit, no longer count as a member's state."""
 
-SOON_S: Final = 0.2
+MAX_WAIT_S: Final = 0.2
 """Maximum time that a browser's request waits for slow or unresponsive members."""
 
 States = Mapping[int, Mapping[str, Any]]
@@ -39,11 +39,11 @@ ReportDone = Callable[[dict[str, Any] | str], None]
 class MemberTransport(Protocol):
     """The interface for fetching reports from other members."""
 
-    def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
+    def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
         """Requests a member's report with the samples after `since`. `token` is the console user's, or ""."""
 
-    def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """Closes all connections except those in `but`."""
+    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
+        """Closes all connections except those in `keep`."""
 
 
 def report(member_id: int, name: str, states: States, samples: list[dict[str, Any]]) -> dict[str, Any] | str:
@@ -84,30 +84,29 @@ class LastReport:
         """The last error; "" after a success, None while the first request is in flight."""
         self.samples: list[dict[str, Any]] = []
 
-    def ask_anew(self) -> None:
+    def reset(self) -> None:
         """Marks the state as unknown, keeping the samples."""
         self.error = None
         self.report = {}
 
-    def hear(self, said: dict[str, Any] | str) -> None:
+    def record(self, result: dict[str, Any] | str) -> None:
         """Records a report or an error. Earlier samples are kept, but the earlier state is not."""
-        if isinstance(said, str):
-            self.error = said
+        if isinstance(result, str):
+            self.error = result
             self.report = {}
             return
         self.error = ""
-        self.samples = (self.samples + said.pop("samples", []))[-KEPT:]
-        self.report = said
+        self.samples = (self.samples + result.pop("samples", []))[-MAX_SAMPLES:]
+        self.report = result
 
-    def last_at(self) -> float:
-        """The time of the last sample."""
+    def last_sample_at(self) -> float:
         return self.samples[-1]["at"] if self.samples else 0.0
 
 
 class ClusterView:
     """A cached view of all members' reports.
 
-    `list_members` provides the membership and `own_report` the local report. `now` is the monotonic clock of
+    `list_members` provides the membership and `local_report` the local report. `now` is the monotonic clock of
     `call_later`.
     """
 
@@ -115,105 +114,109 @@ class ClusterView:
         self,
         member_id: int,
         list_members: Callable[[Callable[[Sequence[MemberMessage] | None], None]], None],
-        own_report: Callable[[float, ReportDone], None],
-        others: MemberTransport,
+        local_report: Callable[[float, ReportDone], None],
+        transport: MemberTransport,
         now: Callable[[], float],
         call_later: CallLater,
     ) -> None:
         self._member_id = member_id
         self._list_members = list_members
-        self._own_report = own_report
-        self._others = others
+        self._local_report = local_report
+        self._transport = transport
         self._now = now
         self._call_later = call_later
         self._members: list[MemberMessage] = []
-        self._known: dict[int, LastReport] = {}
+        self._last_reports: dict[int, LastReport] = {}
         self._waiting: list[tuple[float, Callable[[bytes], None]]] = []
-        self._soon: Timer | None = None  # set while requests wait for known members
-        self._is_asking = False
-        self._missing = 0
-        self._asked_at = -FRESH_S
+        self._respond_timer: Timer | None = None  # set while requests wait for known members
+        self._is_refreshing = False
+        self._pending_reports = 0
+        self._refreshed_at = -CACHE_TTL_S
 
-    def show(self, since: float, token: str, done: Callable[[bytes], None]) -> None:
-        """Passes the cluster as JSON to `done`, with samples after `since`. The user must already be authorized."""
-        if not self._is_asking and self._now() - self._asked_at < FRESH_S:
-            done(self._page(since))
+    def get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:
+        """Passes the cluster as JSON to `on_done`, with samples after `since`. The user must already be authorized."""
+        if not self._is_refreshing and self._now() - self._refreshed_at < CACHE_TTL_S:
+            on_done(self._render_page(since))
             return
-        self._waiting.append((since, done))
-        if not self._is_asking:
-            self._is_asking = True
+        self._waiting.append((since, on_done))
+        if not self._is_refreshing:
+            self._is_refreshing = True
             self._list_members(partial(self._on_members, token))
-        elif self._missing:
-            self._tell_soon()
+        elif self._pending_reports:
+            self._schedule_respond()
 
     def _on_members(self, token: str, members: Sequence[MemberMessage] | None) -> None:
         if members is not None:  # if the store is unresponsive, keep the previous membership
-            self._members = sorted(members, key=lambda one: one.ID)
-        self._known = {one.ID: self._known.get(one.ID) or LastReport() for one in self._members}
-        if self._now() - self._asked_at > OLD_S:
-            for known in self._known.values():
-                known.ask_anew()
-        self._others.forget([one.clientURLs for one in self._members if one.clientURLs and one.ID != self._member_id])
-        self._missing = 1
-        self._tell_soon()
+            self._members = sorted(members, key=lambda member: member.ID)
+        self._last_reports = {member.ID: self._last_reports.get(member.ID) or LastReport() for member in self._members}
+        if self._now() - self._refreshed_at > STALE_AFTER_S:
+            for last_report in self._last_reports.values():
+                last_report.reset()
+        self._transport.close_except(
+            [member.clientURLs for member in self._members if member.clientURLs and member.ID != self._member_id]
+        )
+        self._pending_reports = 1
+        self._schedule_respond()
         for member in self._members:
-            known = self._known[member.ID]
-            self._missing += 1
+            last_report = self._last_reports[member.ID]
+            self._pending_reports += 1
             if member.ID == self._member_id:
-                self._own_report(known.last_at(), partial(self._on_report, known))
+                self._local_report(last_report.last_sample_at(), partial(self._on_report, last_report))
             elif member.clientURLs:
-                self._others.ask(member.clientURLs, known.last_at(), token, partial(self._on_report, known))
+                self._transport.request_report(
+                    member.clientURLs, last_report.last_sample_at(), token, partial(self._on_report, last_report)
+                )
             else:
-                self._on_report(known, "the member has not started yet")
-        self._answered()
+                self._on_report(last_report, "the member has not started yet")
+        self._count_response()
 
-    def _on_report(self, known: LastReport, said: dict[str, Any] | str) -> None:
-        known.hear(said)
-        self._answered()
+    def _on_report(self, last_report: LastReport, result: dict[str, Any] | str) -> None:
+        last_report.record(result)
+        self._count_response()
 
-    def _answered(self) -> None:
-        self._missing -= 1
-        if not self._missing:
-            self._is_asking = False
-            self._asked_at = self._now()
-            self._tell()
+    def _count_response(self) -> None:
+        self._pending_reports -= 1
+        if not self._pending_reports:
+            self._is_refreshing = False
+            self._refreshed_at = self._now()
+            self._respond()
 
-    def _tell_soon(self) -> None:
-        if self._soon is None:
-            self._soon = self._call_later(SOON_S, self._tell)
+    def _schedule_respond(self) -> None:
+        if self._respond_timer is None:
+            self._respond_timer = self._call_later(MAX_WAIT_S, self._respond)
 
-    def _tell(self) -> None:
+    def _respond(self) -> None:
         """Responds to waiting requests with the reports received so far."""
-        if self._soon is not None:
-            self._soon.cancel()
-            self._soon = None
+        if self._respond_timer is not None:
+            self._respond_timer.cancel()
+            self._respond_timer = None
         waiting, self._waiting = self._waiting, []
-        for since, done in waiting:
-            done(self._page(since))
+        for since, on_done in waiting:
+            on_done(self._render_page(since))
 
-    def _page(self, since: float) -> bytes:
+    def _render_page(self, since: float) -> bytes:
         return orjson.dumps(
             {
                 "self": f"{self._member_id:x}",
-                "members": [self._shown(member, since) for member in self._members],
+                "members": [self._member_json(member, since) for member in self._members],
             }
         )
 
-    def _shown(self, member: MemberMessage, since: float) -> dict[str, Any]:
-        known = self._known[member.ID]
+    def _member_json(self, member: MemberMessage, since: float) -> dict[str, Any]:
+        last_report = self._last_reports[member.ID]
         return {
-            **known.report,
+            **last_report.report,
             "id": f"{member.ID:x}",
             "name": member.name,
             "peer_urls": list(member.peerURLs),
             "client_urls": list(member.clientURLs),
             "learner": member.isLearner,
-            "error": known.error,
-            "samples": [sample for sample in known.samples if sample["at"] > since],
+            "error": last_report.error,
+            "samples": [sample for sample in last_report.samples if sample["at"] > since],
         }
 
 
-def said(code: int, text: str, message: bytes) -> dict[str, Any] | str:
+def parse_report_response(code: int, text: str, message: bytes) -> dict[str, Any] | str:
     """Converts the outcome of a `REPORT` call to a report or an error text."""
     if code == Code.UNIMPLEMENTED:
         return "the member's release does not report to the console"
@@ -222,10 +225,10 @@ def said(code: int, text: str, message: bytes) -> dict[str, Any] | str:
     if code:
         return text
     try:
-        answer = orjson.loads(message)
+        decoded = orjson.loads(message)
     except ValueError:
-        answer = None
-    return answer if isinstance(answer, dict) else "the member's response is malformed"
+        decoded = None
+    return decoded if isinstance(decoded, dict) else "the member's response is malformed"
 
 
 class Reporter:
@@ -242,10 +245,10 @@ class Reporter:
 
         def on_states(states: States) -> None:
             if Process.APPLY in states:  # missing metrics would look like a drop to zero
-                self._history.take(unix_s, [state["metrics"] for state in states.values()])
+                self._history.add_sample(unix_s, [state["metrics"] for state in states.values()])
 
         self._gather(on_states)
 
-    def report(self, since: float, done: ReportDone) -> None:
-        """Passes this member's current report to `done`."""
-        self._gather(lambda states: done(report(self._member_id, self._name, states, self._history.since(since))))
+    def report(self, since: float, on_done: ReportDone) -> None:
+        """Passes this member's current report to `on_done`."""
+        self._gather(lambda states: on_done(report(self._member_id, self._name, states, self._history.since(since))))

@@ -8,14 +8,14 @@ from kvorum.console.files import GUARDS, NO_STORE
 from kvorum.errors import Status
 from kvorum.json.call import refuse
 from kvorum.node.front.auth.tokens import CallbackSink
-from kvorum.node.front.member import ANYONE, BEARER, Caller, Member, identify
+from kvorum.node.front.member import ANONYMOUS, BEARER, Caller, Member, resolve_user
 from kvorum.node.links.requests import Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.wire.exchange import JSON, Request
 
 
-def show_keyspaces(member: Member, request: Request) -> None:
+def serve_keyspaces(member: Member, request: Request) -> None:
     """Serves the page after the hexadecimal ID `after`. Apply requires the root role."""
     try:
         body = ListRequest(after_id=int(request.query.get("after", ["0"])[0], 16), usage=True).SerializeToString()
@@ -28,17 +28,21 @@ def show_keyspaces(member: Member, request: Request) -> None:
             refuse(request, *reply)
             return
         catalog = Catalog.FromString(reply)
-        page = {"at": member.calls.now(), "more": catalog.more, "keyspaces": list(map(_row, catalog.keyspaces))}
+        page = {
+            "at": member.calls.now(),
+            "more": catalog.more,
+            "keyspaces": list(map(_keyspace_json, catalog.keyspaces)),
+        }
         request.respond(200, (JSON, NO_STORE, *GUARDS), orjson.dumps(page))
 
     token = request.header(b"authorization")
-    caller = Caller(token=token.removeprefix(BEARER)) if token else ANYONE
-    identify(
+    caller = Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS
+    resolve_user(
         member, caller, lambda user: member.calls.read(CallbackSink(respond), 0, Op.KEYSPACE_LIST, body, user=user)
     )
 
 
-def _row(keyspace: Description) -> dict[str, object]:
+def _keyspace_json(keyspace: Description) -> dict[str, object]:
     entry = keyspace.entry
     return {
         "id": f"{entry.id:x}",
@@ -46,6 +50,8 @@ def _row(keyspace: Description) -> dict[str, object]:
         "state": CatalogEntry.State.Name(entry.state).lower(),
         "epoch": entry.epoch,
         "revision": keyspace.header.revision,
-        "alarms": sorted({AlarmType.Name(one.alarm) for one in keyspace.alarms if one.alarm in AlarmType.values()}),
+        "alarms": sorted(
+            {AlarmType.Name(alarm.alarm) for alarm in keyspace.alarms if alarm.alarm in AlarmType.values()}
+        ),
         **{name: getattr(keyspace, name) for name in ("keys", "used_bytes", "quota_bytes", "writes", "reads")},
     }

@@ -14,16 +14,16 @@ import orjson
 from kvorum.client.transport.endpoints import Endpoints, parse_endpoint
 from kvorum.client.transport.upstream import DialOptions, Upstream, encode
 from kvorum.node.config import Config
-from kvorum.node.front.console.cluster import REPORT, ReportDone, said
+from kvorum.node.front.console.cluster import REPORT, ReportDone, parse_report_response
 from kvorum.telemetry.log import Level, LogFormat, Logger
 from kvorum.wire import tls
 from kvorum.wire.limits import ClientLimits
 
-PATIENCE_S: Final = 1.5
-MOST_BYTES: Final = 1 << 20
+TIMEOUT_S: Final = 1.5
+MAX_REPORT_BYTES: Final = 1 << 20
 """Maximum report size. Thirty minutes of samples take 40 KiB."""
 
-QUIET: Final = Logger((), Level.FATAL, LogFormat.JSON)
+NULL_LOGGER: Final = Logger((), Level.FATAL, LogFormat.JSON)
 """Raft already logs unreachable members, and an open console would repeat that."""
 
 
@@ -32,59 +32,57 @@ class MemberClients:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._dialing: DialOptions | None = None
+        self._cached_dial_options: DialOptions | None = None
         self._upstreams: dict[tuple[str, ...], Upstream] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
-    def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
-        """See MemberTransport."""
+    def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
         key = tuple(urls)
         upstream = self._upstreams.get(key)
         if upstream is None:
             try:
                 endpoints = Endpoints([parse_endpoint(url) for url in urls], random.choice)
-                upstream = Upstream(endpoints, self._dial(), QUIET)
+                upstream = Upstream(endpoints, self._dial_options(), NULL_LOGGER)
             except (ValueError, tls.UnusableFile) as error:
-                done(str(error))
+                on_done(str(error))
                 return
             self._upstreams[key] = upstream
         upstream.call(
             REPORT,
             orjson.dumps(since),
-            lambda code, text, message: done(said(code, text, message)),
+            lambda code, text, message: on_done(parse_report_response(code, text, message)),
             encode({"authorization": (token,)}) if token else None,
-            PATIENCE_S,
+            TIMEOUT_S,
         )
 
-    def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """See MemberTransport."""
-        kept = {tuple(urls) for urls in but}
-        for key in [one for one in self._upstreams if one not in kept]:
+    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
+        keep_keys = {tuple(urls) for urls in keep}
+        for key in [existing for existing in self._upstreams if existing not in keep_keys]:
             task = asyncio.get_running_loop().create_task(self._upstreams.pop(key).close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
 
-    def _dial(self) -> DialOptions:
-        if self._dialing is None:
-            own = self._config.client_tls
-            files = (own.cert_file, own.key_file, own.trusted_ca_file) if own else ()
-            contexts = tls.Reloadable(files, self._context, QUIET)  # the listener already logs reloads
+    def _dial_options(self) -> DialOptions:
+        if self._cached_dial_options is None:
+            client_tls = self._config.client_tls
+            files = (client_tls.cert_file, client_tls.key_file, client_tls.trusted_ca_file) if client_tls else ()
+            contexts = tls.Reloadable(files, self._tls_context, NULL_LOGGER)  # the listener already logs reloads
             contexts.current()  # report unusable files immediately
-            self._dialing = DialOptions(
-                ClientLimits(message_bytes=MOST_BYTES), tls_by_scheme=tls.ReloadingContext(contexts)
+            self._cached_dial_options = DialOptions(
+                ClientLimits(message_bytes=MAX_REPORT_BYTES), tls_by_scheme=tls.ReloadingContext(contexts)
             )
-        return self._dialing
+        return self._cached_dial_options
 
-    def _context(self) -> ssl.SSLContext:
+    def _tls_context(self) -> ssl.SSLContext:
         """Uses the client listener's certificate as the client certificate, as etcd's gRPC gateway does."""
-        own = self._config.client_tls
-        if own is None:
+        client_tls = self._config.client_tls
+        if client_tls is None:
             return tls.client_context()
         return tls.client_context(
-            ca=Path(own.trusted_ca_file) if own.trusted_ca_file else None,
-            certificate=Path(own.cert_file),
-            key=Path(own.key_file),
+            ca=Path(client_tls.trusted_ca_file) if client_tls.trusted_ca_file else None,
+            certificate=Path(client_tls.cert_file),
+            key=Path(client_tls.key_file),
             verify=not self._config.auto_tls,
-            ciphers=":".join(own.cipher_suites) or None,
-            versions=(own.min_version, own.max_version),
+            ciphers=":".join(client_tls.cipher_suites) or None,
+            versions=(client_tls.min_version, client_tls.max_version),
         )

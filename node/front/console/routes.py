@@ -9,30 +9,31 @@ from kvorum.json.call import refuse
 from kvorum.node.front.console.cluster import ClusterView
 from kvorum.wire.exchange import JSON, Request
 
-Admit = Callable[[str, Callable[[], None], Callable[[int, str], None]], None]
-"""Takes (token, allowed, refused) and eventually calls one callback; always `allowed` if authentication is disabled."""
+Authorize = Callable[[str, Callable[[], None], Callable[[int, str], None]], None]
+"""Takes (token, on_allowed, on_rejected) and eventually calls one callback; always `on_allowed` if authentication is
+disabled."""
 
 
 class Console:
     """The HTTP handler for /console."""
 
-    def __init__(self, cluster: ClusterView, admit: Admit, show_keyspaces: Callable[[Request], None]) -> None:
-        self._show_keyspaces = show_keyspaces
+    def __init__(self, cluster: ClusterView, authorize: Authorize, serve_keyspaces: Callable[[Request], None]) -> None:
+        self._serve_keyspaces = serve_keyspaces
         self._cluster = cluster
-        self._admit = admit
+        self._authorize = authorize
 
     def serve(self, request: Request) -> None:
         """Serves a request for a path under /console."""
         if not request.only("GET"):
             return
         if request.path == f"{ROOT}/api/cluster":
-            self._show_cluster(request)
+            self._serve_cluster(request)
         elif request.path == f"{ROOT}/api/keyspaces":
-            self._show_keyspaces(request)
+            self._serve_keyspaces(request)
         else:
             send_file(request, ServerKind.BY_MEMBER)
 
-    def _show_cluster(self, request: Request) -> None:
+    def _serve_cluster(self, request: Request) -> None:
         try:
             since = float(request.query.get("since", ["0"])[0])
         except ValueError:
@@ -40,7 +41,7 @@ class Console:
             return
         token = request.header(b"authorization") or ""
 
-        def show() -> None:
-            self._cluster.show(since, token, lambda page: request.respond(200, (JSON, NO_STORE, *GUARDS), page))
+        def respond() -> None:
+            self._cluster.get_page(since, token, lambda page: request.respond(200, (JSON, NO_STORE, *GUARDS), page))
 
-        self._admit(token, show, lambda code, text: refuse(request, code, text))
+        self._authorize(token, respond, lambda code, text: refuse(request, code, text))

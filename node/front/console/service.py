@@ -12,20 +12,20 @@ from kvorum.errors import Code
 from kvorum.node.config import Config
 from kvorum.node.front.console.cluster import REPORT, ClusterView, ReportDone, Reporter
 from kvorum.node.front.console.history import INTERVAL_S
-from kvorum.node.front.console.keyspaces import show_keyspaces
+from kvorum.node.front.console.keyspaces import serve_keyspaces
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.http.interfaces import MemberView
 from kvorum.node.front.member import (
-    ANYONE,
+    ANONYMOUS,
     BEARER,
     Caller,
-    GuardedHandler,
     Member,
-    guarded,
-    identify,
-    if_allowed,
-    permit,
+    UnaryHandler,
+    authorize,
+    authorize_unary,
+    resolve_user,
+    with_admission,
 )
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
@@ -33,17 +33,15 @@ from kvorum.pb.rpc_pb2 import MemberListResponse
 from kvorum.timers import CallLater
 
 
-class _Members:
-    """The response sink for a MemberList request."""
-
-    def __init__(self, done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
-        self._done = done
+class _MemberListSink:
+    def __init__(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
+        self._on_done = on_done
 
     def reply(self, _token: int, message: bytes) -> None:
-        self._done(MemberListResponse.FromString(message).members)
+        self._on_done(MemberListResponse.FromString(message).members)
 
     def fail(self, _token: int, _code: int, _text: str) -> None:
-        self._done(None)
+        self._on_done(None)
 
 
 class ConsoleService:
@@ -52,32 +50,34 @@ class ConsoleService:
     def __init__(self, config: Config, member: Member, view: MemberView, call_later: CallLater) -> None:
         self._member = member
         self._call_later = call_later
-        self._reporter = Reporter(member.member_id, config.name, view.gather)
+        self._reporter = Reporter(member.member_id, config.name, view.gather_states)
         self._config = config
-        self._others: Any = None
+        self._member_clients: Any = None
         self.pages = Console(
             ClusterView(
                 member.member_id, self._list_members, self._reporter.report, self, member.calls.now, call_later
             ),
-            self._admit,
-            lambda request: show_keyspaces(member, request),
+            self._authorize,
+            lambda request: serve_keyspaces(member, request),
         )
-        self.unary: dict[str, GuardedHandler] = {
-            REPORT: guarded(member, self._on_report, learner_serves=lambda _message: True)
+        self.unary: dict[str, UnaryHandler] = {
+            REPORT: with_admission(member, self._on_report, learner_serves=lambda _message: True)
         }
-        self._sample()
+        self._sample_periodically()
 
-    def _admit(self, token: str, allowed: Callable[[], None], refused: Callable[[int, str], None]) -> None:
+    def _authorize(self, token: str, on_allowed: Callable[[], None], on_rejected: Callable[[int, str], None]) -> None:
         """Any authenticated user may see the cluster's status."""
-        caller = Caller(token=token.removeprefix(BEARER)) if token else ANYONE
-        identify(self._member, caller, lambda user: permit(self._member, user, Op.IS_USER, b"", allowed, refused))
+        caller = Caller(token=token.removeprefix(BEARER)) if token else ANONYMOUS
+        resolve_user(
+            self._member, caller, lambda user: authorize(self._member, user, Op.IS_USER, b"", on_allowed, on_rejected)
+        )
 
-    def _sample(self) -> None:
+    def _sample_periodically(self) -> None:
         self._reporter.sample(time.time())
-        self._call_later(INTERVAL_S, self._sample)
+        self._call_later(INTERVAL_S, self._sample_periodically)
 
-    def _list_members(self, done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
-        self._member.calls.read(_Members(done), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+    def _list_members(self, on_done: Callable[[Sequence[MemberMessage] | None], None]) -> None:
+        self._member.calls.read(_MemberListSink(on_done), 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
 
     def _on_report(self, sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:
@@ -86,25 +86,23 @@ class ConsoleService:
             sink.fail(token, Code.INVALID_ARGUMENT, "a report request requires the time of the last sample")
             return
 
-        def done(said: dict[str, Any] | str) -> None:
-            if isinstance(said, str):
-                sink.fail(token, Code.UNAVAILABLE, said)
+        def on_done(result: dict[str, Any] | str) -> None:
+            if isinstance(result, str):
+                sink.fail(token, Code.UNAVAILABLE, result)
             else:
-                sink.reply(token, orjson.dumps(said))
+                sink.reply(token, orjson.dumps(result))
 
-        if_allowed(self._member, caller, Op.IS_USER, sink, token, lambda: self._reporter.report(since, done))
+        authorize_unary(self._member, caller, Op.IS_USER, sink, token, lambda: self._reporter.report(since, on_done))
 
     # MemberTransport. The client is imported only when the console is first opened.
 
-    def ask(self, urls: Sequence[str], since: float, token: str, done: ReportDone) -> None:
-        """See MemberTransport."""
-        if self._others is None:
+    def request_report(self, urls: Sequence[str], since: float, token: str, on_done: ReportDone) -> None:
+        if self._member_clients is None:
             from kvorum.node.front.console.member_clients import MemberClients
 
-            self._others = MemberClients(self._config)
-        self._others.ask(urls, since, token, done)
+            self._member_clients = MemberClients(self._config)
+        self._member_clients.request_report(urls, since, token, on_done)
 
-    def forget(self, but: Sequence[Sequence[str]]) -> None:
-        """See MemberTransport."""
-        if self._others is not None:
-            self._others.forget(but)
+    def close_except(self, keep: Sequence[Sequence[str]]) -> None:
+        if self._member_clients is not None:
+            self._member_clients.close_except(keep)

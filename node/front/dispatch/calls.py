@@ -14,10 +14,10 @@ from typing import Final, Protocol
 
 from kvorum import errors
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.batching import LEAST_PROPOSALS, LEAST_READS, Batcher
+from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, MIN_PIPELINED_READS, Batcher
 from kvorum.node.front.dispatch.large_replies import Call, LargeReplies
 from kvorum.node.front.dispatch.lease_forwarding import LeaseForwarder
-from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, stats_of
+from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, call_stats
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process
 from kvorum.node.links.requests import (
     ACCESS,
@@ -54,7 +54,7 @@ from kvorum.wire.reply_budget import COUNTED_BYTES, ReplyBudget
 from kvorum.wire.routes import RequestContext
 
 PUT: Final = Op.PUT
-REFUSED: Final = int(AuthMethod.REJECTED)
+REJECTED: Final = int(AuthMethod.REJECTED)
 
 MAX_PROPOSALS: Final = 20_000
 MAX_PROPOSAL_BYTES: Final = 64 << 20
@@ -65,12 +65,12 @@ MAX_CHANGES: Final = 100
 BATCH_BYTES: Final = 1 << 20
 """A proposal batch is closed at this size, the target limit of a log entry."""
 
-VERDICT_WAIT_S: Final = 1.0
+REJECTION_WAIT_S: Final = 1.0
 """Only raft knows that it has not proposed a request. Without a leader, a front waits this long beyond the request
 timeout for that rejection, and then reports an unknown outcome."""
 
 
-UNTIMED: Final = frozenset(
+NO_TIMEOUT_OPS: Final = frozenset(
     {
         *(Op.RANGE, Op.RANGE_STREAM, Op.DEFRAGMENT, Op.HASH, Op.HASH_KV, Op.V2_READ),
         *(Op.LEASE_KEEP_ALIVE, Op.LEASE_TIME_TO_LIVE),
@@ -91,17 +91,17 @@ class Sink(Protocol):
         """The call failed with a gRPC status."""
 
 
-class PartSink(Sink, Protocol):
+class StreamSink(Sink, Protocol):
     """A Sink for streamed responses; `reply` receives the last message."""
 
-    def part(self, token: int, message: bytes, /) -> object:
+    def partial_reply(self, token: int, message: bytes, /) -> object:
         """Receives a message other than the last."""
 
 
 Send = Callable[[int, int, bytes], None]
 
 
-def never_slow() -> SlowCallLog:
+def null_slow_call_log() -> SlowCallLog:
     """A slow call log that logs nothing."""
     return SlowCallLog(SlowLog(lambda _message, **_fields: None, inf))
 
@@ -110,8 +110,8 @@ class PendingCalls:
     """The table of requests in flight, by sequence number.
 
     `send(process, kind, payload)` writes a batch to a link; `call_soon` and `call_later` come from the event loop.
-    `flush` writes pending responses, as the caller of `on_replies` also does. `late(sent_at)` returns the error for a
-    request that timed out (P12).
+    `flush` writes pending responses, as the caller of `on_replies` also does. `timeout_error(sent_at)` returns the
+    error for a request that timed out (P12).
     """
 
     def __init__(
@@ -125,11 +125,11 @@ class PendingCalls:
         call_later: CallLater,
         now: Callable[[], float],
         timeout_s: float,
-        late: Callable[[float], Status] = lambda _sent_at: errors.TIMEOUT,
+        timeout_error: Callable[[float], Status] = lambda _sent_at: errors.TIMEOUT,
         slow_calls: SlowCallLog | None = None,
-        arrival: RequestContext | None = None,
+        request_context: RequestContext | None = None,
         flush: Callable[[], None] = lambda: None,
-        give_way: Callable[[], None] = lambda: None,
+        yield_cpu: Callable[[], None] = lambda: None,
         is_cpu_short: Callable[[], bool] = lambda: False,
     ) -> None:
         self._origin = origin
@@ -138,15 +138,15 @@ class PendingCalls:
         self._send = send
         self.now = now
         self._timeout_s = timeout_s
-        self._late = late
-        self.slow_calls = slow_calls or never_slow()
-        self.with_users = False
+        self._timeout_error = timeout_error
+        self.slow_calls = slow_calls or null_slow_call_log()
+        self.auth_enabled = False
         """Whether authentication is enabled. Apply reports a change before responding to its request."""
         self.rejection: Status | None = None
         """The error for clients while the keyspace is not active, reported in the same way."""
-        self.on_state: Callable[[], None] = lambda: None
+        self.on_rejection_change: Callable[[], None] = lambda: None
         """Called when `rejection` has changed."""
-        self.on_keyspace: Callable[[bytes], None] = lambda _notice: None
+        self.on_keyspace_access: Callable[[bytes], None] = lambda _notice: None
         """Receives the ACCESS and ADDRESS of a named keyspace."""
         self.on_v2_event: Callable[[bytes], None] = lambda _event: None
         self._auth_reported = False
@@ -160,19 +160,26 @@ class PendingCalls:
             timeout_s=timeout_s,
         )
         self._flush = flush
-        self._arrival = arrival if arrival is not None else RequestContext()
-        self._proposal_batcher = Batcher(self._send_proposals, call_soon, call_later, give_way, LEAST_PROPOSALS)
+        self._request_context = request_context if request_context is not None else RequestContext()
+        self._proposal_batcher = Batcher(
+            self._send_proposals, call_soon, call_later, yield_cpu, MIN_PIPELINED_PROPOSALS
+        )
         self._has_peers = False
         self._read_batcher = Batcher(
-            self._send_reads, call_soon, call_later, give_way, LEAST_READS, lambda: self._has_peers and is_cpu_short()
+            self._send_reads,
+            call_soon,
+            call_later,
+            yield_cpu,
+            MIN_PIPELINED_READS,
+            lambda: self._has_peers and is_cpu_short(),
         )
         self._proposals_at = self._reads_at = 0.0  # arrival time of each pending batch's first request
-        self._waiting: dict[int, Call] = {}  # the oldest first
-        self._large = LargeReplies(ReplyBudget(call_later, now), self._resend)
-        self._none_slow_before = 0.0  # no call in flight can be slow before this time
+        self._in_flight: dict[int, Call] = {}  # the oldest first
+        self._large_replies = LargeReplies(ReplyBudget(call_later, now), self._resend)
+        self._next_slow_check_at = 0.0  # no call in flight can be slow before this time
         self._records: list[bytes] = []
         self._records_bytes = 0
-        self._others: list[int] = []  # the ops of the records other than puts
+        self._non_put_ops: list[int] = []  # the ops of the records other than puts
         self.request_s = Histograms("etcd_server_request_duration_seconds")
         self._put_s = self.request_s.labels(REQUEST_TYPES[PUT], "true")
         self._next_proposal = 1
@@ -180,7 +187,7 @@ class PendingCalls:
         self._next_read = FIRST_READ_SEQUENCE
         self._changes: dict[int, float] = {}  # sequence -> send time; responses arrive in any order
         self._next_change = FIRST_CHANGE_SEQUENCE
-        # Batches in flight, oldest first: (send time, first sequence, end sequence, bytes, `_others`).
+        # Batches in flight, oldest first: (send time, first sequence, end sequence, bytes, `_non_put_ops`).
         self._sent_proposals: deque[tuple[float, int, int, int, list[int]]] = deque()
         self._sent_reads: deque[tuple[float, int, int]] = deque()
         # Proposal batches overtaken by a later one; raft may have lost them.
@@ -190,9 +197,8 @@ class PendingCalls:
         """Proposals that were rejected or timed out."""
 
     @property
-    def waiting(self) -> int:
-        """The number of calls in flight."""
-        return len(self._waiting)
+    def in_flight(self) -> int:
+        return len(self._in_flight)
 
     @property
     def proposal_bytes(self) -> int:
@@ -200,55 +206,57 @@ class PendingCalls:
         return self._sent_bytes + self._records_bytes
 
     @property
-    def waiting_proposals(self) -> int:
+    def pending_proposals(self) -> int:
         """The number of proposals sent after the last completed one, for metrics."""
         return self._next_proposal - self._sent_proposals[0][1] if self._sent_proposals else len(self._records)
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b"") -> None:
         """Proposes a validated request for `user` (`pack_user`; empty: anonymous). The sink gets the response."""
-        if user and user[0] == REFUSED:
-            _fail_refused(sink, token, user)
+        if user and user[0] == REJECTED:
+            _fail_with_token_error(sink, token, user)
             return
-        waiting = self._waiting
-        gathered_bytes = self._records_bytes
-        if len(waiting) >= MAX_PROPOSALS or self._sent_bytes + gathered_bytes >= MAX_PROPOSAL_BYTES:
+        in_flight = self._in_flight
+        batch_bytes = self._records_bytes
+        if len(in_flight) >= MAX_PROPOSALS or self._sent_bytes + batch_bytes >= MAX_PROPOSAL_BYTES:
             self.failed += 1
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        pace = self._proposal_batcher
-        if not pace.is_set:
+        batcher = self._proposal_batcher
+        if not batcher.is_scheduled:
             self._proposals_at = self.now()
         records = self._records
         size = len(body)
-        if gathered_bytes + size > BATCH_BYTES and records:
+        if batch_bytes + size > BATCH_BYTES and records:
             self._send_proposals()
             self._proposals_at = self.now()
             records = self._records
-            gathered_bytes = 0
+            batch_bytes = 0
         if op is not PUT:  # identity check: comparing values would add 0.03 us to every put
-            self._others.append(op)
+            self._non_put_ops.append(op)
         if address:
             record = pack_record(op, body, user, address)
         elif user:
             record = RECORD.pack(len(user) + size, op, AUTHENTICATED, len(user)) + user + body
         else:
             record = RECORD.pack(size, op, 0, 0) + body
-        waiting[self._next_proposal + len(records)] = (sink, token, True, record, self._proposals_at)
+        in_flight[self._next_proposal + len(records)] = (sink, token, True, record, self._proposals_at)
         records.append(record)
-        self._records_bytes = gathered_bytes + size
-        if not pace.is_set:
-            pace.set(self._proposals_at, is_lone=len(waiting) == 1 and not self._arrival.has_more)
-        elif len(records) == pace.wanted:
+        self._records_bytes = batch_bytes + size
+        if not batcher.is_scheduled:
+            batcher.schedule(
+                self._proposals_at, is_only_request=len(in_flight) == 1 and not self._request_context.has_more
+            )
+        elif len(records) == batcher.target_size:
             self._send_proposals()
 
     def propose_urgently(
         self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"", address: bytes = b""
     ) -> None:
         """As `propose`, in a separate batch that raft accepts even under overload (P5)."""
-        if user and user[0] == REFUSED:
-            _fail_refused(sink, token, user)
+        if user and user[0] == REJECTED:
+            _fail_with_token_error(sink, token, user)
             return
-        if len(self._waiting) >= 2 * MAX_PROPOSALS:
+        if len(self._in_flight) >= 2 * MAX_PROPOSALS:
             self.failed += 1
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
@@ -256,10 +264,10 @@ class PendingCalls:
             self._send_proposals()
         self._proposals_at = self.now()
         record = pack_record(op, body, user, address)
-        self._waiting[self._next_proposal] = (sink, token, True, record, self._proposals_at)
+        self._in_flight[self._next_proposal] = (sink, token, True, record, self._proposals_at)
         self._records.append(record)
         self._records_bytes = len(body)
-        self._others.append(op)
+        self._non_put_ops.append(op)
         self._send_proposals(URGENT)
 
     @property
@@ -272,11 +280,11 @@ class PendingCalls:
         self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
         """Sends apply a request that bypasses the Raft log, on behalf of `user`. The sink gets the response."""
-        if len(self._waiting) >= MAX_READS:
+        if len(self._in_flight) >= MAX_READS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        pace = self._read_batcher
-        if not pace.is_set:
+        batcher = self._read_batcher
+        if not batcher.is_scheduled:
             self._reads_at = self.now()
         sequence = self._next_read + len(self._reads)
         if user or address:
@@ -285,39 +293,42 @@ class PendingCalls:
             record = READ.pack(len(user) + len(body), op, flags, len(user), sequence) + user + body
         else:
             record = READ.pack(len(body), op, flags, 0, sequence) + body
-        self._waiting[sequence] = (sink, token, True, record, self._reads_at)
+        self._in_flight[sequence] = (sink, token, True, record, self._reads_at)
         self._reads.append(record)
-        if not pace.is_set:
-            pace.set(self._reads_at, is_lone=len(self._waiting) == 1 and not self._arrival.has_more)
-        elif len(self._reads) == pace.wanted:
+        if not batcher.is_scheduled:
+            batcher.schedule(
+                self._reads_at, is_only_request=len(self._in_flight) == 1 and not self._request_context.has_more
+            )
+        elif len(self._reads) == batcher.target_size:
             self._send_reads()
 
     @property
-    def next_read(self) -> int:
-        """The sequence that the next read gets."""
+    def next_read_sequence(self) -> int:
         return self._next_read + len(self._reads)
 
     def _resend(self, call: Call) -> int:
-        sink, token, timed, record, came_s = call
+        sink, token, has_timeout, record, arrived_at = call
         length, op, flags, user_bytes, _ = READ.unpack_from(record)
-        sequence = self.next_read
+        sequence = self.next_read_sequence
         record = READ.pack(length, op, flags & ~DEFERRABLE, user_bytes, sequence) + record[READ.size :]
-        self._waiting[sequence] = (sink, token, timed, record, came_s)
+        self._in_flight[sequence] = (sink, token, has_timeout, record, arrived_at)
         self._send_read(record)
         return sequence
 
-    def credit_stream(self, sequence: int, *, goes_on: bool) -> None:
+    def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
         """Lets a RangeStream send one more message, or cancels it. Unlike a client's read, this is never rejected."""
-        if sequence in self._waiting:
-            self._send_read(pack_read(Op.STREAM_CREDIT, self.next_read, STREAM_CREDIT.pack(sequence, goes_on)))
+        if sequence in self._in_flight:
+            self._send_read(
+                pack_read(Op.STREAM_CREDIT, self.next_read_sequence, STREAM_CREDIT.pack(sequence, keep_going))
+            )
 
     def _send_read(self, record: bytes) -> None:
         self._reads.append(record)
-        if not self._read_batcher.is_set:
+        if not self._read_batcher.is_scheduled:
             self._reads_at = self.now()
-            self._read_batcher.set(self._reads_at, is_lone=False)
+            self._read_batcher.schedule(self._reads_at, is_only_request=False)
 
-    def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+    def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
         """Sends raft a membership change or leadership transfer immediately. The sink gets the response.
 
         Each is a separate batch, because they are rare and raft inspects each one.
@@ -329,18 +340,18 @@ class PendingCalls:
         self._next_change += 1
         now = self.now()
         record = pack_record(op, body)
-        self._waiting[sequence] = (sink, token, True, record, now)
+        self._in_flight[sequence] = (sink, token, True, record, now)
         self._changes[sequence] = now
         batch = pack_batch(self._origin, self._member, self._incarnation, sequence, [record])
         self._send(Process.RAFT, Kind.CHANGES, batch)
 
-    def expect(self, sequence: int, sink: Sink, token: int) -> None:
+    def expect_reply(self, sequence: int, sink: Sink, token: int) -> None:
         """Routes the response to an externally assigned `sequence` to the sink."""
-        self._waiting[sequence] = (sink, token, False, b"", self.now())
+        self._in_flight[sequence] = (sink, token, False, b"", self.now())
 
-    def forget(self, sequence: int) -> None:
-        """Cancels an `expect`."""
-        self._waiting.pop(sequence, None)
+    def cancel_expected(self, sequence: int) -> None:
+        """Cancels an `expect_reply`."""
+        self._in_flight.pop(sequence, None)
 
     def _send_reads(self) -> None:
         reads = self._reads
@@ -349,7 +360,7 @@ class PendingCalls:
         self._reads = []
         self._sent_reads.append((self._reads_at, self._next_read, self._next_read + len(reads)))
         self._next_read += len(reads)
-        self._read_batcher.left(self.now(), len(self._waiting))
+        self._read_batcher.on_sent(self.now(), len(self._in_flight))
         self._send(Process.APPLY, Kind.READS, b"".join(reads))
 
     def _send_proposals(self, flags: int = 0) -> None:
@@ -359,56 +370,58 @@ class PendingCalls:
         self._records = []
         first = self._next_proposal
         self._next_proposal = first + len(records)
-        self._sent_proposals.append((self._proposals_at, first, self._next_proposal, self._records_bytes, self._others))
-        self._others = []
+        self._sent_proposals.append(
+            (self._proposals_at, first, self._next_proposal, self._records_bytes, self._non_put_ops)
+        )
+        self._non_put_ops = []
         self._sent_bytes += self._records_bytes
         self._records_bytes = 0
-        self._proposal_batcher.left(self.now(), len(self._waiting))
+        self._proposal_batcher.on_sent(self.now(), len(self._in_flight))
         batch = pack_batch(self._origin, self._member, self._incarnation, first, records, flags)
         self._send(Process.RAFT, Kind.PROPOSALS, batch)
 
     def on_replies(self, data: bytes) -> None:
         """Handles a frame of replies. The caller then flushes the client connections once."""
         now = self.now()
-        slow = self._slow(now) if now > self._none_slow_before else None
-        waiting = self._waiting
+        slow = self._find_slow_calls(now) if now > self._next_slow_check_at else None
+        in_flight = self._in_flight
         unpack = REPLY.unpack_from
         header_bytes = REPLY.size
-        at = HEADER_BYTES
+        offset = HEADER_BYTES
         end = len(data)
         last_proposal = last_read = 0
-        while at < end:
-            sequence, length, code = unpack(data, at)
-            at += header_bytes
-            body = data[at : at + length]
-            at += length
+        while offset < end:
+            sequence, length, code = unpack(data, offset)
+            offset += header_bytes
+            body = data[offset : offset + length]
+            offset += length
             if code == 0:
-                call = waiting.pop(sequence, None)
+                call = in_flight.pop(sequence, None)
                 if call is not None:  # otherwise it has already timed out
                     if length <= COUNTED_BYTES:
                         call[0].reply(call[1], body)
                     else:
-                        self._large.on_reply(sequence, call, body)
+                        self._large_replies.on_reply(sequence, call, body)
             elif code & MORE:
-                call = waiting.get(sequence)
+                call = in_flight.get(sequence)
                 if sequence == ACCESS_SEQUENCE and length > ACCESS.size:
-                    self.on_keyspace(body)
+                    self.on_keyspace_access(body)
                 elif sequence == ACCESS_SEQUENCE:
                     self._auth_reported = True
                     self._set_access(*ACCESS.unpack(body))
                 elif sequence == V2_EVENTS_SEQUENCE:
                     self.on_v2_event(body)
                 elif call is not None and not body:  # applied; the response may take long (C7)
-                    waiting[sequence] = (call[0], call[1], False, *call[3:])
+                    in_flight[sequence] = (call[0], call[1], False, *call[3:])
                 elif call is not None:
-                    call[0].part(call[1], body)  # only PartSinks get streamed responses
+                    call[0].partial_reply(call[1], body)  # only PartSinks get streamed responses
                 continue
             elif code == NEVER_PROPOSED.code and sequence < FIRST_CHANGE_SEQUENCE:
                 self._fail([sequence], NEVER_PROPOSED)  # a timeout, also in metrics and the slow call log
             else:
-                call = waiting.pop(sequence, None)
+                call = in_flight.pop(sequence, None)
                 if call is not None and code == DEFERRED:
-                    self._large.defer(sequence, call)
+                    self._large_replies.defer(sequence, call)
                 elif call is not None:
                     call[0].fail(call[1], code, body.decode())
             if sequence < FIRST_CHANGE_SEQUENCE:
@@ -417,168 +430,170 @@ class PendingCalls:
                 last_read = sequence
             else:
                 self._changes.pop(sequence, None)
-        if not waiting:  # respond before the bookkeeping below
+        if not in_flight:  # respond before the bookkeeping below
             self._flush()
         if last_proposal:
             sent = self._sent_proposals
             count = 0
             while sent and sent[0][2] <= last_proposal + 1:
-                sent_at, first, after, size, others = sent.popleft()
+                sent_at, first, end_sequence, size, non_put_ops = sent.popleft()
                 self._sent_bytes -= size
-                count += after - first
+                count += end_sequence - first
                 # The capability gate may split a batch that holds more than puts.
-                if first in waiting or (others and not waiting.keys().isdisjoint(range(first, after))):
-                    self._overtaken.append((sent_at, first, after))
+                if first in in_flight or (non_put_ops and not in_flight.keys().isdisjoint(range(first, end_sequence))):
+                    self._overtaken.append((sent_at, first, end_sequence))
                 else:
-                    self._observe(now - sent_at, after - first, others)
+                    self._observe_latency(now - sent_at, end_sequence - first, non_put_ops)
             if count and not sent:
-                self._proposal_batcher.answered(now, count, len(self._records))
+                self._proposal_batcher.on_response(now, count, len(self._records))
         if last_read:
             reads = self._sent_reads
             count = 0
             while reads and reads[0][2] <= last_read + 1:
-                _, first, after = reads.popleft()
-                count += after - first
+                _, first, end_sequence = reads.popleft()
+                count += end_sequence - first
             if count and not reads:
-                self._read_batcher.answered(now, count, len(self._reads))
-            if self._large.admitted:
-                self._large.release_ended(waiting)
+                self._read_batcher.on_response(now, count, len(self._reads))
+            if self._large_replies.admitted:
+                self._large_replies.release_completed(in_flight)
         if slow:
             self._log_completed(slow, data, now)
 
-    def on_leadership(self, *, is_alone: bool) -> None:
+    def on_leadership(self, *, single_voter: bool) -> None:
         """With other voters, each batch of reads costs a ReadIndex round, so large batches pay, above all while CPU is
         short. The leader batches the proposals of all members: holding them here too would only add latency."""
-        self._has_peers = not is_alone
-        self._proposal_batcher.holds = is_alone
-        self._read_batcher.set_least(LEAST_READS if is_alone else 0)
+        self._has_peers = not single_voter
+        self._proposal_batcher.is_enabled = single_voter
+        self._read_batcher.set_min_pipelined(MIN_PIPELINED_READS if single_voter else 0)
 
-    def on_serving(self, with_users: bool, state: int = ACTIVE) -> None:
+    def on_serving(self, auth_enabled: bool, state: int = ACTIVE) -> None:
         """Sets the initial ACCESS. A value received among apply's replies is at least as recent, whichever arrives
         first."""
         if not self._auth_reported:
-            self._set_access(with_users, state)
+            self._set_access(auth_enabled, state)
 
-    def _set_access(self, with_users: bool, state: int) -> None:
-        self.with_users = with_users
+    def _set_access(self, auth_enabled: bool, state: int) -> None:
+        self.auth_enabled = auth_enabled
         if self.rejection != REJECTIONS.get(state):
             self.rejection = REJECTIONS.get(state)
-            self.on_state()
+            self.on_rejection_change()
 
     def on_piece(self, data: bytes) -> None:
         """A frame with a piece of a large reply."""
-        sequence, size, at = PIECE.unpack_from(data, HEADER_BYTES)
-        call = self._waiting.get(sequence)
+        sequence, size, offset = PIECE.unpack_from(data, HEADER_BYTES)
+        call = self._in_flight.get(sequence)
         if call is None:
             return
         piece = memoryview(data)[HEADER_BYTES + PIECE.size :]
-        if not at:  # the reply has started, so the timeout no longer applies
-            self._waiting[sequence] = (call[0], call[1], False, *call[3:])
-        if at + len(piece) == size:
-            del self._waiting[sequence]
+        if not offset:  # the reply has started, so the timeout no longer applies
+            self._in_flight[sequence] = (call[0], call[1], False, *call[3:])
+        if offset + len(piece) == size:
+            del self._in_flight[sequence]
             now = self.now()
             if now - call[4] > self.slow_calls.limit_s:
-                self._tell(sequence, call, bytes(piece), now, size)
-        self._large.add(call[0], call[1], sequence, size, at, piece)
-        self._large.release_ended(self._waiting)
+                self._log_slow_call(sequence, call, bytes(piece), now, size)
+        self._large_replies.on_piece(call[0], call[1], sequence, size, offset, piece)
+        self._large_replies.release_completed(self._in_flight)
 
-    def _observe(self, took_s: float, count: int, others: list[int]) -> None:
+    def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:
         """Records the latency of proposals that completed together, whatever their results."""
-        if others:
-            for op in REQUEST_TYPES.keys() & others:
-                self.request_s.labels(REQUEST_TYPES[op], "true").observe(took_s, others.count(op))
-        if count > len(others):
-            self._put_s.observe(took_s, count - len(others))
+        if non_put_ops:
+            for op in REQUEST_TYPES.keys() & non_put_ops:
+                self.request_s.labels(REQUEST_TYPES[op], "true").observe(took_s, non_put_ops.count(op))
+        if count > len(non_put_ops):
+            self._put_s.observe(took_s, count - len(non_put_ops))
 
-    def _slow(self, now: float) -> dict[int, Call]:
+    def _find_slow_calls(self, now: float) -> dict[int, Call]:
         """The oldest slow calls by sequence, up to the log's rate limit.
 
         Calls are in arrival order, so while none is slow the oldest determines the next check.
         """
         limit_s = self.slow_calls.limit_s
-        found: dict[int, Call] = {}
-        self._none_slow_before = now + limit_s
-        for sequence, call in self._waiting.items():
-            if now - call[4] <= limit_s or len(found) == LINES_PER_S:
-                self._none_slow_before = call[4] + limit_s
+        slow: dict[int, Call] = {}
+        self._next_slow_check_at = now + limit_s
+        for sequence, call in self._in_flight.items():
+            if now - call[4] <= limit_s or len(slow) == LINES_PER_S:
+                self._next_slow_check_at = call[4] + limit_s
                 break
-            found[sequence] = call
-        if found:  # any frame may complete one
-            self._none_slow_before = 0.0
-        return found
+            slow[sequence] = call
+        if slow:  # any frame may complete one
+            self._next_slow_check_at = 0.0
+        return slow
 
     def _log_completed(self, slow: dict[int, Call], data: bytes, now: float) -> None:
         """Logs the slow calls that the replies in `data` complete."""
-        ended = slow.keys() - self._waiting.keys()
-        at = HEADER_BYTES
-        while ended and at < len(data):
-            sequence, length, code = REPLY.unpack_from(data, at)
-            at += REPLY.size
-            if sequence in ended and not code & MORE and code not in (DEFERRED, NEVER_PROPOSED.code):
-                ended.discard(sequence)
-                self._tell(sequence, slow[sequence], b"" if code else data[at : at + length], now)
-            at += length
+        completed = slow.keys() - self._in_flight.keys()
+        offset = HEADER_BYTES
+        while completed and offset < len(data):
+            sequence, length, code = REPLY.unpack_from(data, offset)
+            offset += REPLY.size
+            if sequence in completed and not code & MORE and code not in (DEFERRED, NEVER_PROPOSED.code):
+                completed.discard(sequence)
+                self._log_slow_call(sequence, slow[sequence], b"" if code else data[offset : offset + length], now)
+            offset += length
 
-    def _tell(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:
+    def _log_slow_call(self, sequence: int, call: Call, reply: bytes, now: float, size_bytes: int = 0) -> None:
         """Logs a slow call. `reply` is empty for an error, and only the tail for a large reply."""
-        sink, _, _, record, began_s = call
+        sink, _, _, record, started = call
         method = METHODS.get(record[OP_OFFSET]) if record else None  # no record: a forwarded or internal request
         if method is not None:
             head = READ if sequence >= FIRST_READ_SEQUENCE else RECORD
             body = record[head.size + head.unpack_from(record)[3] :]
-            stats = partial(stats_of, record[OP_OFFSET], body, reply, size_bytes)
-            self.slow_calls.ended(sink, method, now - began_s, stats)
+            stats = partial(call_stats, record[OP_OFFSET], body, reply, size_bytes)
+            self.slow_calls.on_call_finished(sink, method, now - started, stats)
 
     def expire(self) -> None:
         """Fails the calls that exceeded the request timeout; their outcome is unknown (P12)."""
-        before = self.now() - self._timeout_s
-        while self._sent_proposals and self._is_overdue(self._sent_proposals[0][0], before):
-            sent_at, first, after, size, _ = self._sent_proposals.popleft()
+        cutoff = self.now() - self._timeout_s
+        while self._sent_proposals and self._is_overdue(self._sent_proposals[0][0], cutoff):
+            sent_at, first, end_sequence, size, _ = self._sent_proposals.popleft()
             self._sent_bytes -= size
-            self._time_out(range(first, after), self._late(sent_at))
-        while self._overtaken and self._is_overdue(self._overtaken[0][0], before):
-            sent_at, first, after = self._overtaken.popleft()
-            self._time_out(range(first, after), self._late(sent_at))
-        while self._sent_reads and self._sent_reads[0][0] < before:
-            _, first, after = self._sent_reads.popleft()
-            self._time_out(range(first, after), errors.TIMEOUT)
-        late = [n for n, sent_at in self._changes.items() if sent_at < before and self._is_timed(n)]
-        for sequence in late:
-            self._time_out((sequence,), self._late(self._changes.pop(sequence)))
+            self._time_out(range(first, end_sequence), self._timeout_error(sent_at))
+        while self._overtaken and self._is_overdue(self._overtaken[0][0], cutoff):
+            sent_at, first, end_sequence = self._overtaken.popleft()
+            self._time_out(range(first, end_sequence), self._timeout_error(sent_at))
+        while self._sent_reads and self._sent_reads[0][0] < cutoff:
+            _, first, end_sequence = self._sent_reads.popleft()
+            self._time_out(range(first, end_sequence), errors.TIMEOUT)
+        overdue = [n for n, sent_at in self._changes.items() if sent_at < cutoff and self._has_timeout(n)]
+        for sequence in overdue:
+            self._time_out((sequence,), self._timeout_error(self._changes.pop(sequence)))
         self.leader_reads.expire()
-        self._large.release_ended(self._waiting)
+        self._large_replies.release_completed(self._in_flight)
 
-    def _is_overdue(self, sent_at: float, before: float) -> bool:
-        return sent_at < before and (sent_at < before - VERDICT_WAIT_S or self._late(sent_at) != NEVER_PROPOSED)
+    def _is_overdue(self, sent_at: float, cutoff: float) -> bool:
+        return sent_at < cutoff and (
+            sent_at < cutoff - REJECTION_WAIT_S or self._timeout_error(sent_at) != NEVER_PROPOSED
+        )
 
     def _time_out(self, sequences: Iterable[int], status: Status) -> None:
         if status == NEVER_PROPOSED:  # raft has not confirmed it
             status = errors.TIMEOUT
-        self._fail([n for n in sequences if n in self._waiting and self._is_timed(n)], status)
+        self._fail([n for n in sequences if n in self._in_flight and self._has_timeout(n)], status)
 
-    def _is_timed(self, sequence: int) -> bool:
-        _, _, timed, record, _ = self._waiting[sequence]
-        return timed and record[OP_OFFSET] not in UNTIMED
+    def _has_timeout(self, sequence: int) -> bool:
+        _, _, has_timeout, record, _ = self._in_flight[sequence]
+        return has_timeout and record[OP_OFFSET] not in NO_TIMEOUT_OPS
 
     def fail_all(self, status: Status = errors.STOPPED) -> None:
         """Fails all pending calls at shutdown."""
         self._changes.clear()
-        self._large.fail_deferred(status)
-        self.leader_reads.end_all(status)
-        self._fail(list(self._waiting), status)
+        self._large_replies.fail_deferred(status)
+        self.leader_reads.fail_all(status)
+        self._fail(list(self._in_flight), status)
 
     def _fail(self, sequences: list[int], status: Status) -> None:
         now = self.now()
         for sequence in sequences:
-            call = self._waiting.pop(sequence, None)
+            call = self._in_flight.pop(sequence, None)
             if call is not None:
                 self.failed += 1
                 call[0].fail(call[1], *status)
-                self._tell(sequence, call, b"", now)
+                self._log_slow_call(sequence, call, b"", now)
                 if sequence < FIRST_CHANGE_SEQUENCE and call[3][OP_OFFSET] in REQUEST_TYPES:
                     self.request_s.labels(REQUEST_TYPES[call[3][OP_OFFSET]], "false").observe(now - call[4])
 
 
-def _fail_refused(sink: Sink, token: int, user: bytes) -> None:
+def _fail_with_token_error(sink: Sink, token: int, user: bytes) -> None:
     """Fails a call with the error of its invalid token."""
     sink.fail(token, USER.unpack_from(user)[1], user[USER.size :].decode())

@@ -25,7 +25,7 @@ class LargeReplies:
     def __init__(self, budget: ReplyBudget, resend: Callable[[Call], int]) -> None:
         self._budget = budget
         self._resend = resend
-        self._gathered: dict[int, list[memoryview]] = {}
+        self._buffered: dict[int, list[memoryview]] = {}
         self._deferred: dict[int, Call] = {}
         self.admitted: dict[int, Call] = {}
         """The reads that hold a slot of the budget, by sequence."""
@@ -36,16 +36,16 @@ class LargeReplies:
         is_deferrable = sequence >= FIRST_READ_SEQUENCE and READ.unpack_from(record)[2] & DEFERRABLE
         if not is_deferrable:
             sink.reply(token, reply)
-        elif self._budget.has_capacity(_client(sink), sink, len(reply)):
+        elif self._budget.has_capacity(_budget_key(sink), sink, len(reply)):
             sink.reply(token, reply)
-            self._budget.count(_client(sink), sink, token)
+            self._budget.count(_budget_key(sink), sink, token)
         else:
             self.defer(sequence, call)
 
     def defer(self, sequence: int, call: Call) -> None:
         """The read is executed again when the budget allows it."""
         self._deferred[sequence] = call
-        if not self._budget.add_waiter(_client(call[0]), call[0], partial(self._start, sequence)):
+        if not self._budget.add_waiter(_budget_key(call[0]), call[0], partial(self._start, sequence)):
             del self._deferred[sequence]
             call[0].fail(call[1], *errors.REQUEST_TOO_MANY_REQUESTS)
 
@@ -59,12 +59,12 @@ class LargeReplies:
         self.admitted[self._resend(call)] = call
         return True
 
-    def release_ended(self, in_flight: Container[int]) -> None:
-        """Frees the slots of the reads that have been answered or have failed."""
-        for sequence in [one for one in self.admitted if one not in in_flight]:
+    def release_completed(self, in_flight: Container[int]) -> None:
+        """Frees the slots of the reads that have completed or failed."""
+        for sequence in [admitted for admitted in self.admitted if admitted not in in_flight]:
             sink, token, *_ = self.admitted.pop(sequence)
-            self._budget.count(_client(sink), sink, token)
-            self._budget.release(_client(sink))
+            self._budget.count(_budget_key(sink), sink, token)
+            self._budget.release(_budget_key(sink))
 
     def fail_deferred(self, status: Status) -> None:
         """Fails the deferred reads at shutdown."""
@@ -72,20 +72,20 @@ class LargeReplies:
         for sink, token, *_ in deferred.values():
             sink.fail(token, *status)
 
-    def add(self, sink: Any, token: int, sequence: int, size_bytes: int, at: int, piece: memoryview) -> None:
-        """The piece that begins at `at` of a reply of this size; pieces come in order."""
-        begins, ends = not at, at + len(piece) == size_bytes
-        if begins and not (connection_of(sink) is not None and sink.begin_reply(token, size_bytes)):
-            self._gathered[sequence] = []
-        gathered = self._gathered.get(sequence)
-        if gathered is None:
-            sink.reply_piece(token, piece, ends)
+    def on_piece(self, sink: Any, token: int, sequence: int, size_bytes: int, offset: int, piece: memoryview) -> None:
+        """The piece that begins at `offset` of a reply of this size; pieces come in order."""
+        is_first, is_last = not offset, offset + len(piece) == size_bytes
+        if is_first and not (connection_of(sink) is not None and sink.begin_reply(token, size_bytes)):
+            self._buffered[sequence] = []
+        buffered = self._buffered.get(sequence)
+        if buffered is None:
+            sink.reply_piece(token, piece, is_last)
             return
-        gathered.append(piece)
-        if ends:
-            del self._gathered[sequence]
-            sink.reply(token, b"".join(gathered))
+        buffered.append(piece)
+        if is_last:
+            del self._buffered[sequence]
+            sink.reply(token, b"".join(buffered))
 
 
-def _client(sink: Hashable) -> Hashable:
+def _budget_key(sink: Hashable) -> Hashable:
     return connection_of(sink) or sink

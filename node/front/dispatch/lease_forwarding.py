@@ -22,24 +22,24 @@ if TYPE_CHECKING:
 MAX_REQUESTS: Final = 20_000
 """Limit on requests in flight; further ones are rejected immediately."""
 
-NOBODY: Final = 0
+NO_MEMBER: Final = 0
 
-REPEAT_S: Final = 1.0
+RETRY_S: Final = 1.0
 """Retry interval for forwarded requests."""
 
 
-class _Ask:
-    __slots__ = ("body", "flags", "op", "sent_at", "sent_to", "sink", "token", "until", "user")
+class _PendingQuery:
+    __slots__ = ("body", "deadline", "flags", "op", "sent_at", "sent_to", "sink", "token", "user")
 
-    def __init__(self, sink: Sink, token: int, op: int, body: bytes, flags: int, user: bytes, until: float) -> None:
+    def __init__(self, sink: Sink, token: int, op: int, body: bytes, flags: int, user: bytes, deadline: float) -> None:
         self.sink = sink
         self.token = token
         self.op = op
         self.body = body
         self.flags = flags
         self.user = user
-        self.until = until
-        self.sent_to = NOBODY
+        self.deadline = deadline
+        self.sent_to = NO_MEMBER
         self.sent_at = 0.0
 
 
@@ -68,88 +68,86 @@ class LeaseForwarder:
         self._now = now
         self._timeout_s = timeout_s
         self._leader = 0
-        self._asks: dict[int, _Ask] = {}  # oldest first, so ordered by deadline
-        self._next = 0
+        self._pending: dict[int, _PendingQuery] = {}  # oldest first, so ordered by deadline
+        self._next_request_id = 0
         self._records: list[bytes] = []
 
     def __len__(self) -> int:
-        return len(self._asks)
+        return len(self._pending)
 
-    def ask(
+    def query(
         self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
     ) -> None:
         """Queries the leader on behalf of `user`. The sink gets the response.
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
-        if len(self._asks) >= MAX_REQUESTS:
+        if len(self._pending) >= MAX_REQUESTS:
             sink.fail(token, *errors.REQUEST_TOO_MANY_REQUESTS)
             return
         if address:
             flags, user = flags | IN_KEYSPACE, address + user
-        number = self._next
-        self._next += 1
+        request_id = self._next_request_id
+        self._next_request_id += 1
         now = self._now()
-        ask = self._asks[number] = _Ask(sink, token, op, body, flags, user, now + self._timeout_s)
-        self._route(number, ask, now)
+        pending = self._pending[request_id] = _PendingQuery(sink, token, op, body, flags, user, now + self._timeout_s)
+        self._send_to_leader(request_id, pending, now)
 
     def on_leader(self, leader: int) -> None:
         """Handles a leader change (0: no leader)."""
         self._leader = leader
         if leader:
             now = self._now()
-            for number, ask in list(self._asks.items()):
-                if ask.sent_to != leader:
-                    self._route(number, ask, now)
+            for request_id, query in list(self._pending.items()):
+                if query.sent_to != leader:
+                    self._send_to_leader(request_id, query, now)
 
     def expire(self) -> None:
         """Fails timed-out requests and retries overdue ones."""
         now = self._now()
-        late: list[int] = []
-        for number, ask in self._asks.items():
-            if ask.until > now:
+        timed_out: list[int] = []
+        for request_id, query in self._pending.items():
+            if query.deadline > now:
                 break
-            late.append(number)
-        self._end(late, errors.TIMEOUT if self._leader else errors.NO_LEADER)
+            timed_out.append(request_id)
+        self._fail_requests(timed_out, errors.TIMEOUT if self._leader else errors.NO_LEADER)
         if self._leader:
-            for number, ask in list(self._asks.items()):
+            for request_id, query in list(self._pending.items()):
                 # The local apply always responds, so it needs no retry.
-                if ask.sent_to == NOBODY or (ask.sent_to != self._member_id and now - ask.sent_at >= REPEAT_S):
-                    self._route(number, ask, now)
+                if query.sent_to == NO_MEMBER or (query.sent_to != self._member_id and now - query.sent_at >= RETRY_S):
+                    self._send_to_leader(request_id, query, now)
 
-    def end_all(self, status: Status) -> None:
-        """Fails all pending requests."""
-        self._end(list(self._asks), status)
+    def fail_all(self, status: Status) -> None:
+        self._fail_requests(list(self._pending), status)
 
-    def reply(self, number: int, message: bytes) -> None:
-        """See Sink."""
-        ask = self._asks.pop(number, None)
-        if ask is not None:
-            self._calls.forget(FIRST_FORWARD_SEQUENCE + number)
-            ask.sink.reply(ask.token, message)
-            self._time(ask)
+    def reply(self, request_id: int, message: bytes) -> None:
+        query = self._pending.pop(request_id, None)
+        if query is not None:
+            self._calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+            query.sink.reply(query.token, message)
+            self._log_if_slow(query)
 
-    def fail(self, number: int, code: int, text: str) -> None:
+    def fail(self, request_id: int, code: int, text: str) -> None:
         """The request failed, or reached a member that is not the leader."""
         if code != NOT_LEADER:
-            self._end([number], Status(code, text))
-        elif number in self._asks:
-            self._asks[number].sent_to = NOBODY  # retried at the next leader change or tick
+            self._fail_requests([request_id], Status(code, text))
+        elif request_id in self._pending:
+            self._pending[request_id].sent_to = NO_MEMBER  # retried at the next leader change or tick
 
-    def _route(self, number: int, ask: _Ask, now: float) -> None:
+    def _send_to_leader(self, request_id: int, query: _PendingQuery, now: float) -> None:
         """Sends a request to the leader, if there is one."""
-        ask.sent_to = self._leader
+        query.sent_to = self._leader
         if not self._leader:
             return
         if self._leader == self._member_id:
-            self._calls.read(self, number, ask.op, ask.body, ask.flags, ask.user)
+            self._calls.read(self, request_id, query.op, query.body, query.flags, query.user)
             return
-        ask.sent_at = now
-        sequence = FIRST_FORWARD_SEQUENCE + number
-        self._calls.expect(sequence, self, number)
+        query.sent_at = now
+        sequence = FIRST_FORWARD_SEQUENCE + request_id
+        self._calls.expect_reply(sequence, self, request_id)
         if not self._records:
             self._call_soon(self._flush)
-        self._records.append(pack_read(ask.op, sequence, ask.body, ask.flags, ask.user))
+        self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))
 
     def _flush(self) -> None:
         """Sends the requests collected in this loop iteration."""
@@ -157,16 +155,16 @@ class LeaseForwarder:
         self._records = []
         self._send(Process.RAFT, Kind.FORWARDS, self._header + b"".join(records))
 
-    def _end(self, numbers: list[int], status: Status) -> None:
-        for number in numbers:
-            ask = self._asks.pop(number, None)
-            if ask is not None:
-                self._calls.forget(FIRST_FORWARD_SEQUENCE + number)
-                ask.sink.fail(ask.token, *status)
-                self._time(ask)
+    def _fail_requests(self, request_ids: list[int], status: Status) -> None:
+        for request_id in request_ids:
+            query = self._pending.pop(request_id, None)
+            if query is not None:
+                self._calls.cancel_expected(FIRST_FORWARD_SEQUENCE + request_id)
+                query.sink.fail(query.token, *status)
+                self._log_if_slow(query)
 
-    def _time(self, ask: _Ask) -> None:
+    def _log_if_slow(self, query: _PendingQuery) -> None:
         """Times a completed request. Keep-alives belong to a stream and are not timed."""
-        if ask.op == Op.LEASE_TIME_TO_LIVE:
-            took_s = self._now() - ask.until + self._timeout_s
-            self._calls.slow_calls.ended(ask.sink, METHODS[ask.op], took_s)
+        if query.op == Op.LEASE_TIME_TO_LIVE:
+            took_s = self._now() - query.deadline + self._timeout_s
+            self._calls.slow_calls.on_call_finished(query.sink, METHODS[query.op], took_s)

@@ -29,7 +29,7 @@ METHODS: Final[dict[int, str]] = {
 }
 
 
-class Stats(NamedTuple):
+class CallStats(NamedTuple):
     """The logged counts and sizes of a request and its response; -1 for calls that do not involve keys."""
 
     request_count: int = -1
@@ -40,23 +40,25 @@ class Stats(NamedTuple):
 
 
 class SlowCallLog:
-    """A logger for calls that exceed the duration limit of `lines`."""
+    """A logger for calls that exceed the duration limit of `slow_log`."""
 
-    def __init__(self, lines: SlowLog) -> None:
-        self._lines = lines
-        self.limit_s = lines.limit_s
+    def __init__(self, slow_log: SlowLog) -> None:
+        self._slow_log = slow_log
+        self.limit_s = slow_log.limit_s
 
-    def ended(self, sink: object, method: str, took_s: float, stats: Callable[[], Stats] = Stats) -> None:
+    def on_call_finished(
+        self, sink: object, method: str, took_s: float, stats: Callable[[], CallStats] = CallStats
+    ) -> None:
         """Records a finished call. A sink without `peer` is a stream or an internal request, and is not logged."""
         peer = getattr(sink, "peer", None)
         if took_s > self.limit_s and peer is not None:
-            began_s = self._lines.unix_s() - took_s
-            self._lines.write("request stats", lambda: _fields(peer, method, began_s, took_s, stats()))
+            started = self._slow_log.unix_s() - took_s
+            self._slow_log.write("request stats", lambda: _log_fields(peer, method, started, took_s, stats()))
 
 
-def _fields(peer: str, method: str, began_s: float, took_s: float, stats: Stats) -> dict[str, object]:
+def _log_fields(peer: str, method: str, started: float, took_s: float, stats: CallStats) -> dict[str, object]:
     return {
-        "start time": datetime.fromtimestamp(began_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+        "start time": datetime.fromtimestamp(started, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "time spent": duration_text(took_s),
         "remote": peer,
         "response type": method,
@@ -68,7 +70,7 @@ def _fields(peer: str, method: str, began_s: float, took_s: float, stats: Stats)
     }
 
 
-def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stats:
+def call_stats(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> CallStats:
     """The counts and sizes of a request that apply served. `reply` is empty if the call failed. For a large read it is
     only the tail, and `size_bytes` is the full size.
 
@@ -76,17 +78,17 @@ def stats_of(op: int, request: bytes, reply: bytes, size_bytes: int = 0) -> Stat
     """
     match op:
         case Op.PUT:
-            return Stats(1, len(request), 0, len(reply), format_serialized_request(PutRequest, request))
+            return CallStats(1, len(request), 0, len(reply), format_serialized_request(PutRequest, request))
         case Op.RANGE:
             text = format_serialized_request(RangeRequest, request)
-            return Stats(0, len(request), range_count(reply), size_bytes or len(reply), text)
+            return CallStats(0, len(request), range_count(reply), size_bytes or len(reply), text)
         case Op.DELETE_RANGE:
             text = format_serialized_request(DeleteRangeRequest, request)
-            return Stats(0, len(request), second_field(reply), len(reply), text)
+            return CallStats(0, len(request), second_field(reply), len(reply), text)
         case Op.TXN | Op.TXN_READ:
             txn = TxnRequest.FromString(request)
             executed = (txn.success if second_field(reply) else txn.failure) if reply and not size_bytes else ()
-            size = sum([one.ByteSize() for one in executed])
-            return Stats(len(executed), size, 0, size_bytes or len(reply), format_request(txn))
+            size = sum([operation.ByteSize() for operation in executed])
+            return CallStats(len(executed), size, 0, size_bytes or len(reply), format_request(txn))
         case _:
-            return Stats()
+            return CallStats()

@@ -19,7 +19,7 @@ The check protects browsers on this network against DNS rebinding: CVE-2018-5702
 CROSS_ORIGIN_TEXT: Final = "cross-origin request rejected: the origin is not listed in --cors\n"
 
 
-class Access:
+class HttpAccess:
     """The rules of --cors and --host-whitelist. Empty, or with `*`, each allows everything."""
 
     def __init__(self, *, cors: Collection[str] = (), hosts: Collection[str] = (), tls: bool = False) -> None:
@@ -34,14 +34,14 @@ class Access:
             if host not in self._hosts:
                 exchange.respond(421, (TEXT, NO_SNIFF), REBINDING_TEXT.format(host=host).encode())
                 return None
-        always = self._cors_headers(exchange)
+        cors_headers = self._cors_headers(exchange)
         if exchange.method == "OPTIONS":
-            exchange.respond(200, always, b"")
+            exchange.respond(200, cors_headers, b"")
             return None
-        request = Request(exchange, always)
+        request = Request(exchange, cors_headers)
         # Browsers send a text/plain POST and a WebSocket handshake without a preflight, so omitting the CORS headers
         # does not keep them from being executed.
-        if not always and _may_write(request) and request.is_cross_origin:
+        if not cors_headers and _may_write(request) and request.is_cross_origin:
             request.text(403, CROSS_ORIGIN_TEXT)
             return None
         return request
@@ -49,10 +49,10 @@ class Access:
     def _cors_headers(self, exchange: Exchange) -> Fields:
         origin = ANY
         if self._origins is not None:
-            asked = field_value(exchange.headers, b"origin")
-            if asked is None or asked not in self._origins:
+            request_origin = field_value(exchange.headers, b"origin")
+            if request_origin is None or request_origin not in self._origins:
                 return ()
-            origin = asked
+            origin = request_origin
         return (
             (b"Access-Control-Allow-Headers", b"accept, content-type, authorization"),
             (b"Access-Control-Allow-Methods", b"POST, GET, OPTIONS, PUT, DELETE"),

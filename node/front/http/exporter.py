@@ -35,9 +35,9 @@ _BARE_HEAD: Final = re.compile(f"^(# (?:HELP|TYPE) (?:{'|'.join(BARE_COUNTERS)})
 class MemberCollector(Collector):
     """A collector with one family per reported series. Others are omitted, because a zero would look like a reset."""
 
-    def __init__(self, figures: MetricValues) -> None:
-        assert figures.keys() <= SERIES.keys(), f"figures without a series: {figures.keys() - SERIES.keys()}"
-        self._metrics = figures
+    def __init__(self, metrics: MetricValues) -> None:
+        assert metrics.keys() <= SERIES.keys(), f"figures without a series: {metrics.keys() - SERIES.keys()}"
+        self._metrics = metrics
 
     def collect(self) -> Iterator[Metric]:
         """The families, in the order of their names."""
@@ -46,47 +46,47 @@ class MemberCollector(Collector):
                 yield _family(series, self._metrics[name])
 
 
-def render(by_process: Mapping[int, MetricValues], asked: Iterable[int], member: MetricValues) -> bytes:
-    """Renders Prometheus text format 0.0.4. Processes in `asked` but not in `by_process` did not respond in time."""
-    figures: MetricValues = {
+def render(by_process: Mapping[int, MetricValues], queried: Iterable[int], member: MetricValues) -> bytes:
+    """Renders Prometheus text format 0.0.4. Processes in `queried` but not in `by_process` did not respond in time."""
+    metrics: MetricValues = {
         **member,
-        "kvorum_process_up": [[[process_name(process)], int(process in by_process)] for process in asked],
+        "kvorum_process_up": [[[process_name(process)], int(process in by_process)] for process in queried],
     }
-    for given in by_process.values():
-        for name, figure in given.items():
-            figures[name] = add_metric_values(figures[name], figure) if name in figures else figure
-    if "grpc_server_started_total" in figures:
+    for process_metrics in by_process.values():
+        for name, value in process_metrics.items():
+            metrics[name] = add_metric_values(metrics[name], value) if name in metrics else value
+    if "grpc_server_started_total" in metrics:
         codes = CODE_NAMES.values()
-        ended = [[[code, *labels], 0] for labels, _ in figures["grpc_server_started_total"] for code in codes]
-        figures["grpc_server_handled_total"] = add_metric_values(ended, figures["grpc_server_handled_total"])
+        zero_counts = [[[code, *labels], 0] for labels, _ in metrics["grpc_server_started_total"] for code in codes]
+        metrics["grpc_server_handled_total"] = add_metric_values(zero_counts, metrics["grpc_server_handled_total"])
     registry = CollectorRegistry()
-    registry.register(MemberCollector(figures))
+    registry.register(MemberCollector(metrics))
     PlatformCollector(registry)
     return _BARE_HEAD.sub(rb"\1 ", page_of(registry))
 
 
-def _family(series: Series, figure: Any) -> Metric:
-    numbers = figure if series.labels else [((), figure)]
+def _family(series: Series, value: Any) -> Metric:
+    samples = value if series.labels else [((), value)]
     if series.type is SeriesType.HISTOGRAM:
-        bounds = [_bound(bound) for bound in (*series.bounds, math.inf)]
+        bounds = [_format_bound(bound) for bound in (*series.bounds, math.inf)]
         histogram = HistogramMetricFamily(series.name, series.help, labels=series.labels)
-        for values, counted in numbers:
-            assert len(counted["buckets"]) == len(bounds), f"{series.name} was counted in other buckets"
-            buckets = list(zip(bounds, accumulate(counted["buckets"]), strict=True))
-            histogram.add_metric(values, buckets=buckets, sum_value=counted["sum"])
+        for values, observed in samples:
+            assert len(observed["buckets"]) == len(bounds), f"{series.name} was counted in other buckets"
+            buckets = list(zip(bounds, accumulate(observed["buckets"]), strict=True))
+            histogram.add_metric(values, buckets=buckets, sum_value=observed["sum"])
         return histogram
     if series.name in BARE_COUNTERS:
         bare = Metric(series.name, series.help, "counter")
-        bare.samples = [Sample(series.name, dict(zip(series.labels, values, strict=True)), n) for values, n in numbers]
+        bare.samples = [Sample(series.name, dict(zip(series.labels, values, strict=True)), n) for values, n in samples]
         return bare
     kind = CounterMetricFamily if series.type is SeriesType.COUNTER else GaugeMetricFamily
     family = kind(series.name, series.help, labels=series.labels)
-    for values, number in numbers:
+    for values, number in samples:
         family.add_metric(values, number)
     return family
 
 
-def _bound(bound: float) -> str:
+def _format_bound(bound: float) -> str:
     """The label `le` as Go writes it: `1`, `0.5`, `1.048576e+06`."""
-    text: str = floatToGoString(bound)  # type: ignore[no-untyped-call]  # the one function that the library left bare
+    text: str = floatToGoString(bound)  # type: ignore[no-untyped-call]  # the library's only untyped function
     return text.removesuffix(".0")

@@ -16,19 +16,19 @@ from kvorum.timers import CallLater, Timer
 Outcome = str | None
 """None if the check passed, otherwise the reason."""
 
-Done = Callable[[Outcome], None]
+OutcomeCallback = Callable[[Outcome], None]
 
 
 class MemberProbes(Protocol):
     """The member state that the health checks query."""
 
-    def range(self, serializable: bool, done: Done) -> None:
+    def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
         """Reads one key and reports the error text on failure."""
 
-    def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
+    def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
         """Reports the active alarm types, or None if they are unavailable."""
 
-    def storage(self, done: Callable[[str, str], None]) -> None:
+    def fetch_storage_errors(self, on_done: Callable[[str, str], None]) -> None:
         """Reports the store's damage, and any current error of the store or the WAL; each is empty if there is none."""
 
     def has_leader(self) -> bool:
@@ -57,39 +57,41 @@ TIMED_OUT: Final = errors.TIMEOUT.message
 class FirstOutcome:
     """A callback wrapper that forwards the first outcome or a timeout, and drops later ones."""
 
-    __slots__ = ("_done", "_timed_out", "_timer")
+    __slots__ = ("_on_done", "_timeout_text", "_timer")
 
-    def __init__(self, call_later: CallLater, limit_s: float, done: Done, timed_out: str = TIMED_OUT) -> None:
-        self._done: Done | None = done
-        self._timed_out = timed_out
-        self._timer: Timer | None = call_later(limit_s, self._on_limit)
+    def __init__(
+        self, call_later: CallLater, timeout_s: float, on_done: OutcomeCallback, timeout_text: str = TIMED_OUT
+    ) -> None:
+        self._on_done: OutcomeCallback | None = on_done
+        self._timeout_text = timeout_text
+        self._timer: Timer | None = call_later(timeout_s, self._on_timeout)
 
     def __call__(self, outcome: Outcome) -> None:
-        done, self._done = self._done, None
+        on_done, self._on_done = self._on_done, None
         timer, self._timer = self._timer, None
         if timer is not None:
             timer.cancel()
-        if done is not None:
-            done(outcome)
+        if on_done is not None:
+            on_done(outcome)
 
-    def _on_limit(self) -> None:
-        self(self._timed_out)
+    def _on_timeout(self) -> None:
+        self(self._timeout_text)
 
 
 class HealthChecks:
-    """The health check runner. `limit_s` is the timeout of each check."""
+    """The health check runner. `timeout_s` is the timeout of each check."""
 
-    def __init__(self, probes: MemberProbes, call_later: CallLater, limit_s: float) -> None:
+    def __init__(self, probes: MemberProbes, call_later: CallLater, timeout_s: float) -> None:
         self._probes = probes
         self._call_later = call_later
-        self._limit_s = limit_s
+        self._timeout_s = timeout_s
 
-    def health(self, *, excluded_alarms: Collection[str], serializable: bool, done: Done) -> None:
+    def check_health(self, *, excluded_alarms: Collection[str], serializable: bool, on_done: OutcomeCallback) -> None:
         """/health: reports why the member is unhealthy, or None (HT2, HT3)."""
-        once = FirstOutcome(self._call_later, self._limit_s, done, f"RANGE ERROR:{TIMED_OUT}")
+        report = FirstOutcome(self._call_later, self._timeout_s, on_done, f"RANGE ERROR:{TIMED_OUT}")
 
         def on_range(error: Outcome) -> None:
-            once(None if error is None else f"RANGE ERROR:{error}")
+            report(None if error is None else f"RANGE ERROR:{error}")
 
         def on_alarms(alarms: Sequence[int] | None) -> None:
             if alarms is None:
@@ -98,56 +100,58 @@ class HealthChecks:
             for alarm in alarms:
                 name = AlarmType.Name(alarm) if alarm in AlarmType.values() else "UNKNOWN"
                 if name not in excluded_alarms:
-                    once(f"ALARM {name if name in ('NOSPACE', 'CORRUPT') else 'UNKNOWN'}")
+                    report(f"ALARM {name if name in ('NOSPACE', 'CORRUPT') else 'UNKNOWN'}")
                     return
             if not serializable and not self._probes.has_leader():
-                once("RAFT NO LEADER")
+                report("RAFT NO LEADER")
             else:
-                self._probes.storage(on_storage)
+                self._probes.fetch_storage_errors(on_storage)
 
-        def on_storage(damage: str, error: str) -> None:
+        def on_storage(corruption: str, error: str) -> None:
             # The serializable form serves as a liveness probe, and a restart does not help a full or hung disk.
-            if damage or (error and not serializable):
-                once(f"STORAGE ERROR:{damage or error}")
+            if corruption or (error and not serializable):
+                report(f"STORAGE ERROR:{corruption or error}")
             else:
-                self._probes.range(serializable, on_range)
+                self._probes.probe_range(serializable, on_range)
 
-        self._probes.alarms(on_alarms)
+        self._probes.fetch_alarms(on_alarms)
 
-    def run(self, checks: Iterable[Check], done: Callable[[dict[Check, Outcome]], None]) -> None:
-        """Runs some of the named checks at the same time; `done` gets all outcomes, in the order of `checks`."""
+    def run(self, checks: Iterable[Check], on_done: Callable[[dict[Check, Outcome]], None]) -> None:
+        """Runs some of the named checks at the same time; `on_done` gets all outcomes, in the order of `checks`."""
         outcomes: dict[Check, Outcome] = {}
-        wanted = tuple(checks)
-        if not wanted:
-            done({})
+        selected = tuple(checks)
+        if not selected:
+            on_done({})
 
-        def ender(check: Check) -> Done:
-            def end(outcome: Outcome) -> None:
+        def outcome_recorder(check: Check) -> OutcomeCallback:
+            def record(outcome: Outcome) -> None:
                 outcomes[check] = outcome
-                if len(outcomes) == len(wanted):
-                    done({check: outcomes[check] for check in wanted})
+                if len(outcomes) == len(selected):
+                    on_done({check: outcomes[check] for check in selected})
 
-            return end
+            return record
 
-        for check in wanted:
-            self._start(check, FirstOutcome(self._call_later, self._limit_s, ender(check)))
+        for check in selected:
+            self._start(check, FirstOutcome(self._call_later, self._timeout_s, outcome_recorder(check)))
 
-    def _start(self, check: Check, done: Done) -> None:
+    def _start(self, check: Check, on_done: OutcomeCallback) -> None:
         match check:
             case Check.SERIALIZABLE_READ:
-                self._probes.range(True, done)
+                self._probes.probe_range(True, on_done)
             case Check.LINEARIZABLE_READ:
-                self._probes.storage(lambda _damage, error: done(error) if error else self._probes.range(False, done))
+                self._probes.fetch_storage_errors(
+                    lambda _corruption, error: on_done(error) if error else self._probes.probe_range(False, on_done)
+                )
             case Check.NON_LEARNER:
-                done("not supported for learner" if self._probes.is_learner() else None)
+                on_done("not supported for learner" if self._probes.is_learner() else None)
             case Check.DATA_CORRUPTION:
 
                 def on_alarms(alarms: Sequence[int] | None) -> None:
                     if alarms is None:
-                        done(TIMED_OUT)
+                        on_done(TIMED_OUT)
                     elif AlarmType.CORRUPT in alarms:
-                        done("alarm activated: CORRUPT")
+                        on_done("alarm activated: CORRUPT")
                     else:
-                        self._probes.storage(lambda damage, _error: done(damage or None))
+                        self._probes.fetch_storage_errors(lambda corruption, _error: on_done(corruption or None))
 
-                self._probes.alarms(on_alarms)
+                self._probes.fetch_alarms(on_alarms)

@@ -17,11 +17,11 @@ class MemberView(Protocol):
     def cluster_version(self) -> str | None:
         """MAJOR.MINOR.PATCH, or None while it is not decided."""
 
-    def gather(self, done: Callable[[States], None]) -> None:
-        """Queries the state of every process, including this one; `done` gets the timely responses."""
+    def gather_states(self, on_done: Callable[[States], None]) -> None:
+        """Queries the state of every process, including this one; `on_done` gets the timely responses."""
 
     def processes(self) -> Sequence[int]:
-        """The processes that `gather` queries."""
+        """The processes that `gather_states` queries."""
 
     def pids(self) -> Sequence[int]:
         """Their process ids, with the supervisor's; may be called from any thread."""

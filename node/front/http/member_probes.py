@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.errors import NOT_ACTIVE
-from kvorum.node.front.http.health_checks import Done
+from kvorum.node.front.http.health_checks import OutcomeCallback
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import INTERNAL_USER, Op
@@ -22,15 +22,15 @@ SERIALIZABLE_PROBE: Final = RangeRequest(key=b"health", serializable=True).Seria
 class ProbeSink:
     """The Sink for a probe's response. A keyspace that is not active is live, but not ready."""
 
-    def __init__(self, done: Done, is_liveness: bool) -> None:
+    def __init__(self, on_done: OutcomeCallback, is_liveness: bool) -> None:
         self._is_liveness = is_liveness
-        self._done = done
+        self._on_done = on_done
 
     def reply(self, _token: int, _message: bytes) -> None:
-        self._done(None)
+        self._on_done(None)
 
     def fail(self, _token: int, code: int, text: str) -> None:
-        self._done(None if self._is_liveness and (code, text) in NOT_ACTIVE else text)
+        self._on_done(None if self._is_liveness and (code, text) in NOT_ACTIVE else text)
 
 
 class LocalMemberView:
@@ -52,54 +52,45 @@ class LocalMemberView:
         """See MemberView. A member serves only once the cluster's version is agreed."""
         return self._member.cluster_version or None
 
-    def gather(self, done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
-        """See MemberView."""
-        self._states.query(set(self._processes), done)
+    def gather_states(self, on_done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
+        self._states.query(set(self._processes), on_done)
 
     def processes(self) -> Sequence[int]:
-        """See MemberView."""
         return self._processes
 
     def pids(self) -> Sequence[int]:
-        """See MemberView."""
         supervisor = self._child.parent_pid
         children = Path(f"/proc/{supervisor}/task/{supervisor}/children").read_text()
         return (supervisor, *map(int, children.split()))
 
     def command_line(self) -> Sequence[str]:
-        """See MemberView."""
         arguments = Path(f"/proc/{self._child.parent_pid}/cmdline").read_bytes().split(b"\0")[:-1]
         return [argument.decode(errors="replace") for argument in arguments]
 
-    def range(self, serializable: bool, done: Done) -> None:
-        """See MemberProbes."""
+    def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
         probe = SERIALIZABLE_PROBE if serializable else PROBE
-        self._member.calls.read(ProbeSink(done, serializable), 0, Op.RANGE, probe, user=INTERNAL_USER)
+        self._member.calls.read(ProbeSink(on_done, serializable), 0, Op.RANGE, probe, user=INTERNAL_USER)
 
-    def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
-        """See MemberProbes."""
+    def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
 
         def on_states(states: States) -> None:
             apply = states.get(Process.APPLY)
-            done(None if apply is None else apply["alarm_types"])
+            on_done(None if apply is None else apply["alarm_types"])
 
         self._states.query({Process.APPLY}, on_states)
 
-    def storage(self, done: Callable[[str, str], None]) -> None:
-        """See MemberProbes."""
+    def fetch_storage_errors(self, on_done: Callable[[str, str], None]) -> None:
 
         def on_states(states: States) -> None:
-            damage, error = storage_errors(*states.values())
+            corruption, error = storage_errors(*states.values())
             if Process.RAFT not in states:
                 error = error or "the raft process does not respond; a WAL sync may be stalled"
-            done(damage, error)
+            on_done(corruption, error)
 
         self._states.query({Process.RAFT, Process.APPLY}, on_states)
 
     def has_leader(self) -> bool:
-        """See MemberProbes."""
         return self._member.leader != 0
 
     def is_learner(self) -> bool:
-        """See MemberProbes."""
         return self._member.is_learner

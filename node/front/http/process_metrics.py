@@ -13,31 +13,31 @@ from kvorum.node.links.stats import MetricValues
 from kvorum.telemetry.prometheus import TolerantProcessCollector
 
 SUMMED: Final = ("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes")
-READ: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})
+REQUIRED_SERIES: Final = frozenset({*SUMMED, "process_start_time_seconds", "process_open_fds", "process_max_fds"})
 """The series read from each process."""
 
 
-def metrics_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
+def process_metrics_of(pids: Iterable[int], proc: str = "/proc") -> MetricValues:
     """Aggregates the metrics of these processes, skipping any that have exited.
 
     CPU and memory are summed. File descriptor limits are per process, so the process closest to its limit is reported.
     """
-    processes = [figures for pid in sorted(set(pids)) if (figures := _read(pid, proc))]
+    processes = [metrics for pid in sorted(set(pids)) if (metrics := _read_process_metrics(pid, proc))]
     if not processes:
         return {}
-    fullest = max(processes, key=lambda figures: figures["process_open_fds"] / figures["process_max_fds"])
+    fullest = max(processes, key=lambda metrics: metrics["process_open_fds"] / metrics["process_max_fds"])
     return {
         "os_fd_limit": fullest["process_max_fds"],
         "os_fd_used": fullest["process_open_fds"],
-        "process_start_time_seconds": min([figures["process_start_time_seconds"] for figures in processes]),
+        "process_start_time_seconds": min([metrics["process_start_time_seconds"] for metrics in processes]),
         "process_open_fds": fullest["process_open_fds"],
         "process_max_fds": fullest["process_max_fds"],
-        **{name: sum([figures[name] for figures in processes]) for name in SUMMED},
+        **{name: sum([metrics[name] for metrics in processes]) for name in SUMMED},
     }
 
 
-def _read(pid: int, proc: str) -> dict[str, float]:
+def _read_process_metrics(pid: int, proc: str) -> dict[str, float]:
     """The series of one process; empty if it has exited, even during the read."""
     families = TolerantProcessCollector(pid=partial(int, pid), proc=proc, registry=None).collect()
-    figures = {sample.name: sample.value for family in families for sample in family.samples}
-    return figures if figures.keys() >= READ else {}
+    metrics = {sample.name: sample.value for family in families for sample in family.samples}
+    return metrics if metrics.keys() >= REQUIRED_SERIES else {}

@@ -17,10 +17,10 @@ from kvorum.json.gateway import BETA_PREFIX, PREFIX, JsonGateway
 from kvorum.net.http_paths import redirect
 from kvorum.node.flags.command_line import shown
 from kvorum.node.front.console.routes import Console
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
 from kvorum.node.front.http.interfaces import MemberView, States
-from kvorum.node.front.http.scrapes import Scrapes
+from kvorum.node.front.http.scrapes import ScrapeQueue
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import MetricValues
 from kvorum.runtime.lazy_imports import LOAD_ERRORS
@@ -40,24 +40,24 @@ class HttpRoutes:
         self._member = member
         self._checks = checks
         self._run_in_thread = run_in_thread
-        self._scrapes = Scrapes(member, self._last_checks, run_in_thread)
+        self._scrapes = ScrapeQueue(member, self._last_check_metrics, run_in_thread)
         self.health_success = 0
         self.health_failures = 0
         self._counts: dict[tuple[str, str, str], int] = {}  # (name, status, type)
-        self._last: dict[tuple[str, str], int] = {}  # (name, type) -> 1 when it passed
-        self._health_pages: dict[str, Callable[[Request], None]] = {
-            "/health": self._health,
-            "/metrics": self._metrics,
-            "/livez": lambda request: self._checked(request, "livez", LIVEZ),
-            "/readyz": lambda request: self._checked(request, "readyz", READYZ),
+        self._last_results: dict[tuple[str, str], int] = {}  # (name, type) -> 1 when it passed
+        self._health_routes: dict[str, Callable[[Request], None]] = {
+            "/health": self._serve_health,
+            "/metrics": self._serve_metrics,
+            "/livez": lambda request: self._serve_checks(request, "livez", LIVEZ),
+            "/readyz": lambda request: self._serve_checks(request, "readyz", READYZ),
         }
         for check in LIVEZ:
-            self._health_pages[f"/livez/{check}"] = self._single("livez", check)
+            self._health_routes[f"/livez/{check}"] = self._single_check_handler("livez", check)
         for check in READYZ:
-            self._health_pages[f"/readyz/{check}"] = self._single("readyz", check)
-        self._pages = {**self._health_pages, "/version": self._version, "/debug/vars": self._vars}
+            self._health_routes[f"/readyz/{check}"] = self._single_check_handler("readyz", check)
+        self._routes = {**self._health_routes, "/version": self._serve_version, "/debug/vars": self._serve_debug_vars}
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         """This front's health check counters."""
         return {
             "etcd_server_health_success": self.health_success,
@@ -65,22 +65,22 @@ class HttpRoutes:
             "etcd_server_healthchecks_total": [[list(labels), count] for labels, count in self._counts.items()],
         }
 
-    def _last_checks(self) -> MetricValues:
-        return {"etcd_server_healthcheck": [[list(labels), passed] for labels, passed in self._last.items()]}
+    def _last_check_metrics(self) -> MetricValues:
+        return {"etcd_server_healthcheck": [[list(labels), passed] for labels, passed in self._last_results.items()]}
 
     def serve(self, request: Request, *, metrics_listener: bool = False) -> None:
         """Serves a request. A metrics listener has only health and metrics (HT23)."""
-        page = (self._health_pages if metrics_listener else self._pages).get(request.path)
-        if page is None:
+        handler = (self._health_routes if metrics_listener else self._routes).get(request.path)
+        if handler is None:
             request.not_found()
         else:
-            page(request)
+            handler(request)
 
-    def _health(self, request: Request) -> None:
+    def _serve_health(self, request: Request) -> None:
         if not request.only("GET"):
             return
 
-        def done(reason: Outcome) -> None:
+        def on_done(reason: Outcome) -> None:
             if reason is None:
                 self.health_success += 1
                 request.respond(200, (TEXT,), HEALTHY)
@@ -89,39 +89,39 @@ class HttpRoutes:
                 body = orjson.dumps({"health": "false", "reason": reason}, option=orjson.OPT_APPEND_NEWLINE)
                 request.respond(503, (TEXT,), body)
 
-        self._checks.health(
+        self._checks.check_health(
             excluded_alarms=request.query.get("exclude", ()),
             serializable=request.query.get("serializable", [""])[0] == "true",
-            done=done,
+            on_done=on_done,
         )
 
-    def _single(self, kind: str, check: Check) -> Callable[[Request], None]:
-        return lambda request: self._checked(request, kind, (check,), excludable=False)
+    def _single_check_handler(self, kind: str, check: Check) -> Callable[[Request], None]:
+        return lambda request: self._serve_checks(request, kind, (check,), excludable=False)
 
-    def _checked(self, request: Request, kind: str, checks: Sequence[Check], *, excludable: bool = True) -> None:
+    def _serve_checks(self, request: Request, kind: str, checks: Sequence[Check], *, excludable: bool = True) -> None:
         if not request.only("GET"):
             return
         excluded = request.query.get("exclude", ()) if excludable else ()
 
-        def done(outcomes: dict[Check, Outcome]) -> None:
+        def on_done(outcomes: dict[Check, Outcome]) -> None:
             lines = []
             for check, failure in outcomes.items():
                 lines.append(f"[+]{check} ok\n" if failure is None else f"[-]{check} failed: {failure}\n")
-                self._count(kind, check, failure)
+                self._count_check(kind, check, failure)
             if any(failure is not None for failure in outcomes.values()):
                 request.text(503, "".join(lines))
             else:
                 request.text(200, ("".join(lines) if "verbose" in request.query else "") + "ok\n")
 
-        self._checks.run([check for check in checks if check not in excluded], done)
+        self._checks.run([check for check in checks if check not in excluded], on_done)
 
-    def _count(self, kind: str, check: Check, failure: Outcome) -> None:
+    def _count_check(self, kind: str, check: Check, failure: Outcome) -> None:
         passed = failure is None
         labels = (check.value, "success" if passed else "error", kind)
         self._counts[labels] = self._counts.get(labels, 0) + 1
-        self._last[check.value, kind] = int(passed)
+        self._last_results[check.value, kind] = int(passed)
 
-    def _version(self, request: Request) -> None:
+    def _serve_version(self, request: Request) -> None:
         if request.only("GET"):
             cluster = self._member.cluster_version()
             versions = {
@@ -131,10 +131,10 @@ class HttpRoutes:
             }
             request.respond(200, (JSON,), orjson.dumps(versions))
 
-    def _metrics(self, request: Request) -> None:
+    def _serve_metrics(self, request: Request) -> None:
         self._scrapes.add(request)
 
-    def _vars(self, request: Request) -> None:
+    def _serve_debug_vars(self, request: Request) -> None:
         if not request.only("GET"):
             return
 
@@ -144,31 +144,33 @@ class HttpRoutes:
             def work() -> bytes | str:
                 try:
                     # imports the Prometheus library; see `exporter`
-                    from kvorum.node.front.http.process_metrics import metrics_of
+                    from kvorum.node.front.http.process_metrics import process_metrics_of
 
-                    return debug_vars(member.member_id, member.command_line(), metrics_of(member.pids()), states)
+                    return debug_vars(
+                        member.member_id, member.command_line(), process_metrics_of(member.pids()), states
+                    )
                 except LOAD_ERRORS as error:
                     return f"cannot read the process state: {error}\n"
 
-            self._run_in_thread(work, done)
+            self._run_in_thread(work, on_done)
 
-        def done(page: bytes | str) -> None:
+        def on_done(page: bytes | str) -> None:
             if isinstance(page, str):
                 request.text(503, page)
             else:
                 request.respond(200, ((b"Content-Type", b"application/json; charset=utf-8"),), page)
 
-        member.gather(on_states)
+        member.gather_states(on_states)
 
 
-def debug_vars(member_id: int, command_line: Sequence[str], figures: MetricValues, states: States) -> bytes:
-    """The body of /debug/vars. `figures` come from `process_metrics`."""
+def debug_vars(member_id: int, command_line: Sequence[str], metrics: MetricValues, states: States) -> bytes:
+    """The body of /debug/vars. `metrics` come from `process_metrics`."""
     values = {
         "cmdline": shown(command_line),
-        "file_descriptor_limit": figures.get("os_fd_limit", 0),
+        "file_descriptor_limit": metrics.get("os_fd_limit", 0),
         "memstats": {
-            "Alloc": figures.get("process_resident_memory_bytes", 0),
-            "Sys": figures.get("process_virtual_memory_bytes", 0),
+            "Alloc": metrics.get("process_resident_memory_bytes", 0),
+            "Sys": metrics.get("process_virtual_memory_bytes", 0),
         },
         "raft.status": raft_status(member_id, states),
     }
@@ -198,15 +200,15 @@ class ClientHttp:
 
     def __init__(
         self,
-        access: Access,
-        pages: HttpRoutes,
+        access: HttpAccess,
+        routes: HttpRoutes,
         gateway: JsonGateway | None,
         console: Console | None = None,
         v2: Callable[[Request], None] | None = None,
     ) -> None:
         self._v2 = v2
         self._access = access
-        self._pages = pages
+        self._routes = routes
         self._gateway = gateway
         self._console = console
         self._subtrees = [
@@ -214,35 +216,33 @@ class ClientHttp:
         ]
 
     def handle(self, exchange: Exchange) -> None:
-        """Serves one request."""
         request = self._access.admit(exchange)
         if request is not None and self._v2 is not None and request.path.startswith("/v2/"):
             self._v2(request)
             return
-        if request is None or redirected(request, self._subtrees):
+        if request is None or redirect_if_unclean(request, self._subtrees):
             return
         if self._gateway is not None and request.path.startswith((PREFIX, BETA_PREFIX)):
             self._gateway.handle(request)
         elif self._console is not None and request.path.startswith(f"{CONSOLE_ROOT}/"):
             self._console.serve(request)
         elif self._console is None or not redirect_browser(request):
-            self._pages.serve(request)
+            self._routes.serve(request)
 
 
 class MetricsHttp:
     """The HTTP router for --listen-metrics-urls, without access rules or the JSON gateway (HT23)."""
 
-    def __init__(self, pages: HttpRoutes) -> None:
-        self._pages = pages
+    def __init__(self, routes: HttpRoutes) -> None:
+        self._routes = routes
 
     def handle(self, exchange: Exchange) -> None:
-        """Serves one request."""
         request = Request(exchange)
-        if not redirected(request):
-            self._pages.serve(request, metrics_listener=True)
+        if not redirect_if_unclean(request):
+            self._routes.serve(request, metrics_listener=True)
 
 
-def redirected(request: Request, subtrees: Collection[str] = ()) -> bool:
+def redirect_if_unclean(request: Request, subtrees: Collection[str] = ()) -> bool:
     """Redirects a non-canonical path, and returns whether it did."""
     reply = redirect(request.method, request.exchange.target, subtrees)
     if reply is not None:

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum import methods
 from kvorum.errors import Status
-from kvorum.node.front.auth.tokens import look_up
+from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.operators import Operators, credential_of
+from kvorum.node.front.keyspaces.operators import OperatorAuth, credential_of
 from kvorum.node.links.requests import MAX_NAME_BYTES, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, Description
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest
@@ -23,17 +23,17 @@ CHANGE_PASSWORD: Final = methods.BY_NAME["UserChangePassword"]
 _ACTIONS: Final = {ChangeRequest.DELETE: "delete", ChangeRequest.REPLACE: "restore", ChangeRequest.FORCE: "promote"}
 
 
-class Audit:
+class AuditLog:
     """A request is logged after the operator's login was checked and before it executes, so it may still fail."""
 
-    def __init__(self, operators: Operators, logger: Logger) -> None:
+    def __init__(self, operators: OperatorAuth, logger: Logger) -> None:
         self._operators = operators
         self._logger = logger
 
     def wrap(self, calls: Calls, keyspace_id: int, method: str, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Takes and returns the handler of a method in an operator's scope."""
 
-        def log(sink: Any, head: Any, fields: dict[str, str], then: Callable[[], None] = lambda: None) -> None:
+        def log(sink: Any, head: Any, fields: dict[str, str], proceed: Callable[[], None] = lambda: None) -> None:
             operator = self._operators.name_of(credential_of(sink, head, is_operator=True))
 
             def on_described(reply: bytes | Status) -> None:
@@ -41,16 +41,16 @@ class Audit:
                 self._logger.info(
                     "operator request for a keyspace", keyspace=name, id=f"{keyspace_id:x}", operator=operator, **fields
                 )
-                then()
+                proceed()
 
-            look_up(calls, Op.DESCRIBE, b"", 0, on_described)
+            read_with_retry(calls, Op.DESCRIBE, b"", 0, on_described)
 
         def stream(stream: Any, head: Any) -> Any:
             log(stream, head, {"request": "snapshot"})
             return handler(stream, head)
 
         def unary(sink: Any, token: int, head: Any, message: bytes) -> None:
-            if fields := _fields(method, message):
+            if fields := _audit_fields(method, message):
                 log(sink, head, fields, partial(handler, sink, token, head, message))
             else:
                 handler(sink, token, head, message)
@@ -60,7 +60,7 @@ class Audit:
         return unary if method in (methods.OPERATOR_CHANGE, CHANGE_PASSWORD) else handler
 
 
-def _fields(method: str, message: bytes) -> dict[str, str]:
+def _audit_fields(method: str, message: bytes) -> dict[str, str]:
     """Empty for a request that is not logged."""
     try:
         if method == CHANGE_PASSWORD:

@@ -18,7 +18,7 @@ class KeyspaceCalls:
         self._user = INTERNAL_USER if epoch == ANY_EPOCH else b""
         self.now = calls.now
         self.slow_calls = calls.slow_calls
-        self.with_users = False
+        self.auth_enabled = False
         self.rejection: Status | None = None
 
     @property
@@ -26,8 +26,8 @@ class KeyspaceCalls:
         return self
 
     @property
-    def next_read(self) -> int:
-        return self._calls.next_read
+    def next_read_sequence(self) -> int:
+        return self._calls.next_read_sequence
 
     def propose(self, sink: Sink, token: int, op: int, body: bytes, user: bytes = b"") -> None:
         self._calls.propose(sink, token, op, body, self._user or user, self._address)
@@ -42,11 +42,11 @@ class KeyspaceCalls:
     def read(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
         self._calls.read(sink, token, op, body, flags, self._user or user, self._address)
 
-    def ask(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._calls.leader_reads.ask(sink, token, op, body, flags, self._user or user, self._address)
+    def query(self, sink: Sink, token: int, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
+        self._calls.leader_reads.query(sink, token, op, body, flags, self._user or user, self._address)
 
-    def change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
+    def send_change(self, sink: Sink, token: int, op: int, body: bytes) -> None:
         sink.fail(token, *errors.NOT_IN_KEYSPACE)
 
-    def credit_stream(self, sequence: int, *, goes_on: bool) -> None:
-        self._calls.credit_stream(sequence, goes_on=goes_on)
+    def credit_stream(self, sequence: int, *, keep_going: bool) -> None:
+        self._calls.credit_stream(sequence, keep_going=keep_going)

@@ -1,6 +1,6 @@
 """The leader's corruption checks of named keyspaces. A mismatch raises CORRUPT for the whole cluster.
 
-Keyspaces are checked one at a time. A pass stops after `PASS_S`, and the next one resumes there.
+Keyspaces are checked one at a time. A pass stops after `MAX_PASS_S`, and the next one resumes there.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvorum.node.links.requests import ADDRESS, INTERNAL_USER, LINEARIZABLE, Op
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 from kvorum.telemetry.log import Level, Logger
 
-PASS_S: Final = 10.0
+MAX_PASS_S: Final = 10.0
 
 T = TypeVar("T")
 Steps = Generator[Callable[[Callable[[Any], None]], None], Any, T]
@@ -32,7 +32,7 @@ Read = Callable[[CallbackSink, int, int, bytes, int, bytes, bytes], None]
 """`PendingCalls.read`."""
 
 PeerHashes = Callable[[int, Callable[[Told], None], int], None]
-"""`MemberHashes.others`."""
+"""`MemberHashes.peer_hashes`."""
 
 
 class KeyspaceChecker:
@@ -56,7 +56,9 @@ class KeyspaceChecker:
         self._compactions = compactions
         self._pass: Steps[None] | None = None
         self._after_id = 0
-        self._agreed: dict[int, int] = {}  # by keyspace ID: the newest compaction on which all members agree
+        self._verified_revisions: dict[
+            int, int
+        ] = {}  # by keyspace ID: the newest compaction on which all members agree
         self._listed: set[int] = set()
         self._compared = self._incomplete = 0
 
@@ -89,12 +91,12 @@ class KeyspaceChecker:
 
     def _check_catalog(self) -> Steps[None]:
         member = self._member
-        deadline = member.calls.now() + PASS_S
+        deadline = member.calls.now() + MAX_PASS_S
         page = Catalog(more=True)
         while page.more:
             request = ListRequest(after_id=self._after_id).SerializeToString()
             page = Catalog.FromString((yield from self._query(0, Op.KEYSPACE_LIST, request)))
-            for entry in (one.entry for one in page.keyspaces):
+            for entry in (keyspace_entry.entry for keyspace_entry in page.keyspaces):
                 if member.calls.now() >= deadline or member.leader != member.member_id:
                     return
                 self._after_id = entry.id
@@ -106,7 +108,11 @@ class KeyspaceChecker:
                 except ApiError as error:
                     if error.status != errors.NO_KEYSPACE:  # deleted since it was listed
                         raise
-        self._agreed = {one: revision for one, revision in self._agreed.items() if one in self._listed}
+        self._verified_revisions = {
+            keyspace_entry: revision
+            for keyspace_entry, revision in self._verified_revisions.items()
+            if keyspace_entry in self._listed
+        }
         self._listed.clear()
         self._after_id = 0
 
@@ -116,42 +122,45 @@ class KeyspaceChecker:
         # At the compact revision, peers would return the hash from before that compaction (H8): get the current one.
         peers = yield partial(self._query_peers, entry.id, 0 if revision == before.found.compact_revision else revision)
         peers = {
-            member_id: "at another revision" if isinstance(one, PeerHash) and one.found.revision != revision else one
-            for member_id, one in peers.items()
+            member_id: "at another revision"
+            if isinstance(response, PeerHash) and response.found.revision != revision
+            else response
+            for member_id, response in peers.items()
         }
         after = decode_hash_reply((yield from self._query(entry.id, Op.HASH_KV, flags=LINEARIZABLE)))
         self._report(entry, before.found, peers, compare_now(self._member.member_id, before, peers, after))
 
     def _check_compaction(self, entry: CatalogEntry) -> Steps[None]:
         hashes = orjson.loads((yield from self._query(entry.id, Op.COMPACTION_HASHES)))
-        if hashes and (own := StoreHash(*hashes[-1])).revision > self._agreed.get(entry.id, 0):
-            peers = yield partial(self._query_peers, entry.id, own.revision)
-            verdict = compare_compaction(self._member.member_id, own, peers)
-            if verdict.agreed:
-                self._agreed[entry.id] = own.revision
-            self._report(entry, own, peers, verdict)
+        if hashes and (local := StoreHash(*hashes[-1])).revision > self._verified_revisions.get(entry.id, 0):
+            peers = yield partial(self._query_peers, entry.id, local.revision)
+            result = compare_compaction(self._member.member_id, local, peers)
+            if result.agreed:
+                self._verified_revisions[entry.id] = local.revision
+            self._report(entry, local, peers, result)
 
     def _query(self, keyspace_id: int, op: Op, body: bytes = b"", flags: int = 0) -> Steps[bytes]:
         """Reads from this member. Raises ApiError."""
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        reply: bytes | Status = yield lambda done: self._read(
-            CallbackSink(done), 0, op, body, flags, INTERNAL_USER, address
+        reply: bytes | Status = yield lambda on_done: self._read(
+            CallbackSink(on_done), 0, op, body, flags, INTERNAL_USER, address
         )
         if isinstance(reply, Status):
             raise ApiError(reply)
         return reply
 
-    def _query_peers(self, keyspace_id: int, revision: int, done: Callable[[Told], None]) -> None:
-        self._peer_hashes(revision, done, keyspace_id)
+    def _query_peers(self, keyspace_id: int, revision: int, on_done: Callable[[Told], None]) -> None:
+        self._peer_hashes(revision, on_done, keyspace_id)
 
-    def _report(self, entry: CatalogEntry, own: StoreHash, peers: Told, verdict: Verdict) -> None:
+    def _report(self, entry: CatalogEntry, local: StoreHash, peers: Told, result: Verdict) -> None:
         """Logs details only for a mismatch, because there may be thousands of keyspaces."""
         self._compared += 1
         self._incomplete += not all(
-            isinstance(one, PeerHash) and one.found.compact_revision == own.compact_revision for one in peers.values()
+            isinstance(response, PeerHash) and response.found.compact_revision == local.compact_revision
+            for response in peers.values()
         )
-        if verdict.accused:
-            for level, msg, fields in verdict.lines:
+        if result.accused:
+            for level, msg, fields in result.lines:
                 self._logger.log(level, msg, keyspace=entry.name, **fields)
-        for member_id in verdict.accused:
+        for member_id in result.accused:
             self._raise_corrupt(member_id)

@@ -7,20 +7,20 @@ from typing import Any, Final
 
 from kvorum import keyspaces
 from kvorum.errors import Status
-from kvorum.node.front.member import BEARER, Caller, Member, identify, permit
+from kvorum.node.front.member import BEARER, Caller, Member, authorize, resolve_user
 from kvorum.node.links.requests import USER, Op
 from kvorum.timers import CallLater
 
-PERIOD_S: Final = 1.0
+RECHECK_INTERVAL_S: Final = 1.0
 """A credential in use is checked again this often, so a revoked one works for at most twice as long."""
 
 Credential = tuple[tuple[str | bytes, ...] | None, str | None]
 """The values of the token's metadata field, and the certificate's common name."""
 
-Checked = Callable[[Status | None], None]
+CheckCallback = Callable[[Status | None], None]
 
 
-class Operators:
+class OperatorAuth:
     """`member` is that of the default keyspace."""
 
     def __init__(self, member: Member, call_later: CallLater) -> None:
@@ -28,10 +28,10 @@ class Operators:
         self._call_later = call_later
         self._recent: dict[Credential, str] = {}  # with the user's name
         self._older: dict[Credential, str] = {}
-        self._checking: dict[Credential, list[Checked]] = {}
+        self._checking: dict[Credential, list[CheckCallback]] = {}
         self._has_timer = False
 
-    def knows(self, credential: Credential) -> bool:
+    def is_cached_valid(self, credential: Credential) -> bool:
         """Whether the credential was recently found valid."""
         if credential in self._recent:
             return True
@@ -43,17 +43,17 @@ class Operators:
         """The user of a credential that was just found valid; empty without authentication."""
         return self._recent.get(credential) or self._older.get(credential, "")
 
-    def check(self, credential: Credential, done: Checked) -> None:
-        """Gives `done` the error, or None; possibly synchronously."""
+    def check(self, credential: Credential, on_done: CheckCallback) -> None:
+        """Gives `on_done` the error, or None; possibly synchronously."""
         waiting = self._checking.setdefault(credential, [])
-        waiting.append(done)
+        waiting.append(on_done)
         if len(waiting) > 1:
             return
         tokens, name = credential
         caller = Caller(token=str(tokens[0]).removeprefix(BEARER)) if tokens else Caller(common_name=name)
 
         def on_user(user: bytes) -> None:
-            permit(
+            authorize(
                 self._member,
                 user,
                 Op.IS_ROOT,
@@ -62,7 +62,7 @@ class Operators:
                 lambda code, text: self._finish(credential, Status(code, text)),
             )
 
-        identify(self._member, caller, on_user)
+        resolve_user(self._member, caller, on_user)
 
     def _finish(self, credential: Credential, status: Status | None, name: str = "") -> None:
         self._older.pop(credential, None)
@@ -70,15 +70,15 @@ class Operators:
             self._recent[credential] = name
             if not self._has_timer:
                 self._has_timer = True
-                self._call_later(PERIOD_S, self._age)
-        for done in self._checking.pop(credential):
-            done(status)
+                self._call_later(RECHECK_INTERVAL_S, self._rotate_cache)
+        for on_done in self._checking.pop(credential):
+            on_done(status)
 
-    def _age(self) -> None:
+    def _rotate_cache(self) -> None:
         self._older, self._recent = self._recent, {}
         self._has_timer = bool(self._older)
         if self._has_timer:
-            self._call_later(PERIOD_S, self._age)
+            self._call_later(RECHECK_INTERVAL_S, self._rotate_cache)
 
 
 def credential_of(sink: Any, head: Any, is_operator: bool) -> Credential:

@@ -13,12 +13,12 @@ from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import Tokens
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.keyspaces.audit import CHANGE_PASSWORD, Audit
+from kvorum.node.front.keyspaces.audit import CHANGE_PASSWORD, AuditLog
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
-from kvorum.node.front.member import Member, guarded
+from kvorum.node.front.member import Member, with_admission
 from kvorum.node.front.services import auth, cluster, kv, lease, maintenance, operator
 from kvorum.node.front.services.locks import LockService
-from kvorum.node.front.services.snapshots import Snapshots
+from kvorum.node.front.services.snapshots import SnapshotService
 from kvorum.node.front.watch.deliveries import Deliveries
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.links.requests import INTERNAL_USER, REJECTIONS
@@ -34,37 +34,37 @@ OPERATOR_UNARY: Final = (
 OPERATOR_STREAMS: Final = (methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT)
 
 
-class Shared(NamedTuple):
+class SharedServices(NamedTuple):
     """The parts of a front that all scopes use. `new_deliveries` takes a Member and `send`."""
 
     member: Member
     calls: PendingCalls
     states: StateQueries
     passwords: PasswordQueue
-    snapshots: Snapshots
+    snapshots: SnapshotService
     new_tokens: Callable[[Calls, str], Tokens]
     new_deliveries: Callable[..., Deliveries]
     random_id: Callable[[], int]
-    audit: Audit | None = None
+    audit: AuditLog | None = None
 
 
 class _OperatorTokens:
-    """See TokenOwners. The router has checked the token."""
+    """See TokenResolver. The router has checked the token."""
 
     epoch = 0
 
-    def find(self, _text: str) -> bytes:
+    def cached_user(self, _token: str) -> bytes:
         return INTERNAL_USER
 
-    def ask(self, _text: str, done: Callable[[bytes | Status], None]) -> None:
-        done(INTERNAL_USER)
+    def resolve(self, _token: str, on_done: Callable[[bytes | Status], None]) -> None:
+        on_done(INTERNAL_USER)
 
 
 class Scope:
     """`number` is never reused in a front. `send` takes the payloads for the watch process."""
 
     def __init__(
-        self, shared: Shared, keyspace_id: int, epoch: int, number: int, send: Callable[[bytes], None]
+        self, shared: SharedServices, keyspace_id: int, epoch: int, number: int, send: Callable[[bytes], None]
     ) -> None:
         self.keyspace_id, self.epoch, self.number = keyspace_id, epoch, number
         self.is_operator = epoch == keyspaces.ANY_EPOCH
@@ -72,30 +72,32 @@ class Scope:
         self._shared = shared
         calls = self._calls = KeyspaceCalls(shared.calls, keyspace_id, epoch)
         self._tokens = shared.new_tokens(calls, f"{keyspace_id:x}.{epoch}")
-        owners = _OperatorTokens() if self.is_operator else self._tokens
-        self.member = replace(shared.member, calls=calls, tokens=owners, knows_certificates=False, streams={}, seen={})
+        resolver = _OperatorTokens() if self.is_operator else self._tokens
+        self.member = replace(
+            shared.member, calls=calls, tokens=resolver, client_cert_auth=False, streams={}, metadata_cache={}
+        )
         self.deliveries = shared.new_deliveries(self.member, send=lambda _to, _kind, payload: send(payload))
         self.watches = WatchService(self.deliveries)
 
-    def set_access(self, with_users: bool, state: int) -> None:
+    def set_access(self, auth_enabled: bool, state: int) -> None:
         """Takes the fields of an ACCESS."""
-        self.member.calls.with_users = with_users or self.is_operator
+        self.member.calls.auth_enabled = auth_enabled or self.is_operator
         self.member.calls.rejection = REJECTIONS.get(state)
 
-    def follow(self, member: Member) -> None:
+    def sync_cluster_state(self, member: Member) -> None:
         """Takes over the cluster's state."""
-        own = self.member
-        own.term, own.leader, own.is_learner = member.term, member.leader, member.is_learner
-        own.is_changing_leader = member.is_changing_leader
+        scoped = self.member
+        scoped.term, scoped.leader, scoped.is_learner = member.term, member.leader, member.is_learner
+        scoped.is_changing_leader = member.is_changing_leader
 
     def handler(self, method: str) -> Callable[..., Any]:
         """The handler of an allowed method. It is built on demand: most keyspaces use few services."""
-        handler, audit = self._handler(method), self._shared.audit
+        handler, audit = self._build_handler(method), self._shared.audit
         return (
             audit.wrap(self.member.calls, self.keyspace_id, method, handler) if audit and self.is_operator else handler
         )
 
-    def _handler(self, method: str) -> Callable[..., Any]:
+    def _build_handler(self, method: str) -> Callable[..., Any]:
         member, shared = self.member, self._shared
         match method.rpartition("/")[0].rpartition(".")[2], method:
             case _, methods.SNAPSHOT | methods.OPERATOR_SNAPSHOT:
@@ -105,26 +107,28 @@ class Scope:
             case _, methods.OPERATOR_WATCH:
                 return self.watches.open_for_operator
             case _, methods.RANGE_STREAM:
-                return kv.range_stream(member)
+                return kv.range_stream_opener(member)
             case _, methods.KEEP_ALIVE:
-                return lease.keep_alive(member)
+                return lease.keep_alive_opener(member)
             case _, methods.OBSERVE:
                 return self._locks.observe
             case _, methods.AUTHENTICATE:
-                return guarded(member, auth.Authenticator(member.calls, self._tokens, self._passwords).authenticate)
+                return with_admission(
+                    member, auth.Authenticator(member.calls, self._tokens, self._passwords).authenticate
+                )
             case _, methods.MEMBER_LIST:
-                return cluster.member_list(member)
+                return cluster.member_list_handler(member)
             case "KV", _:
-                return kv.unary(member)[method]
+                return kv.unary_handlers(member)[method]
             case "Lease", _:
-                return lease.unary(member, shared.random_id)[method]
+                return lease.unary_handlers(member, shared.random_id)[method]
             case "Auth", _:
-                return auth.unary(member, self._passwords)[method]
+                return auth.unary_handlers(member, self._passwords)[method]
             case "Maintenance", _:
-                return maintenance.unary(member, shared.states, in_keyspace=True)[method]
+                return maintenance.unary_handlers(member, shared.states, in_keyspace=True)[method]
             case "Operator", _:
-                return operator.unary(member, self._calls.propose_replace)[method]
-        return self._locks.unary()[method]
+                return operator.unary_handlers(member, self._calls.propose_replace)[method]
+        return self._locks.unary_handlers()[method]
 
     @cached_property
     def _passwords(self) -> PasswordQueue:
@@ -134,8 +138,7 @@ class Scope:
     def _locks(self) -> LockService:
         return LockService(self.member, self.watches, self._shared.random_id)
 
-    def end_streams(self, status: Status) -> None:
-        """Closes all streams."""
-        self.watches.end_all(status)
+    def close_streams(self, status: Status) -> None:
+        self.watches.close_all(status)
         for stream in list(self.member.streams):
             stream.stop(status)

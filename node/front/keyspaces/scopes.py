@@ -9,26 +9,26 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.keyspaces import ANY_EPOCH
-from kvorum.node.front.auth.tokens import look_up
+from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.calls import Send
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
-from kvorum.node.front.keyspaces.scope import Scope, Shared
-from kvorum.node.front.watch.deliveries import MAX_OWED_BYTES
+from kvorum.node.front.keyspaces.scope import Scope, SharedServices
+from kvorum.node.front.watch.deliveries import MAX_RETAINED_BYTES
 from kvorum.node.links.frames import SECTION, Kind, Process, iter_sections
 from kvorum.node.links.requests import ACCESS, ADDRESS, DELETED, LINEARIZABLE, REJECTIONS, Op
 from kvorum.timers import CallLater, CallSoon
 
-IDLE_S: Final = 30.0
+IDLE_TIMEOUT_S: Final = 30.0
 """A scope without calls and streams for at least this long is dropped."""
 
 Address = tuple[int, int]
-Opened = Callable[[Scope | Status], None]
+ScopeCallback = Callable[[Scope | Status], None]
 
 
 class Scopes:
     """A scope exists only for a keyspace that apply has confirmed."""
 
-    def __init__(self, shared: Shared, send: Send, call_soon: CallSoon, call_later: CallLater) -> None:
+    def __init__(self, shared: SharedServices, send: Send, call_soon: CallSoon, call_later: CallLater) -> None:
         self._shared = shared
         self._send = send
         self._call_soon = call_soon
@@ -40,27 +40,27 @@ class Scopes:
         """Events that dropped scopes have sent."""
         self._by_address: dict[Address, Scope] = {}
         self._paths: dict[Scope, list[str]] = {}
-        self._opening: dict[Address, list[Opened]] = {}
+        self._opening: dict[Address, list[ScopeCallback]] = {}
         self._notices: dict[Address, bytes] = {}  # received while opening
         self._sections: list[bytes] = []
         self._last_number = 0
         self._has_timer = False
-        shared.calls.on_keyspace = self._on_notice
+        shared.calls.on_keyspace_access = self._on_access_notice
 
-    def open(self, address: Address, done: Opened) -> None:
-        """Gives `done` the scope or an error, possibly synchronously."""
+    def open(self, address: Address, on_done: ScopeCallback) -> None:
+        """Gives `on_done` the scope or an error, possibly synchronously."""
         if address in self._by_address:
-            done(self._by_address[address])
+            on_done(self._by_address[address])
         elif address in self._opening:
-            self._opening[address].append(done)
+            self._opening[address].append(on_done)
         else:
-            self._opening[address] = [done]
+            self._opening[address] = [on_done]
             self._look_up(address, 0)
 
     def _look_up(self, address: Address, flags: int) -> None:
         """The first read is local, so that serializable reads need no quorum. A rejection is confirmed linearizably."""
         calls = KeyspaceCalls(self._shared.calls, *address)
-        look_up(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
+        read_with_retry(calls, Op.ACCESS, b"", flags, partial(self._on_access, address, flags))
 
     def handler(self, scope: Scope, path: str, method: str) -> Callable[..., Any]:
         """A scope's handler, which `handlers` then holds."""
@@ -77,68 +77,68 @@ class Scopes:
         if isinstance(reply, Status):
             result = reply
         else:
-            with_users, state = ACCESS.unpack_from(notice or reply)
-            result = _ending(address[1], state) or self._add(address, with_users, state)
+            auth_enabled, state = ACCESS.unpack_from(notice or reply)
+            result = _closing_error(address[1], state) or self._add(address, auth_enabled, state)
         if isinstance(result, Status) and not flags:
             self._look_up(address, LINEARIZABLE)
             return
-        for done in self._opening.pop(address):
-            done(result)
+        for on_done in self._opening.pop(address):
+            on_done(result)
 
-    def _add(self, address: Address, with_users: bool, state: int) -> Scope:
+    def _add(self, address: Address, auth_enabled: bool, state: int) -> Scope:
         number = self._last_number = self._last_number + 1
-        scope = Scope(self._shared, *address, number, partial(self._to_watch, number, address[0].to_bytes(8)))
-        scope.set_access(with_users, state)
+        scope = Scope(self._shared, *address, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
+        scope.set_access(auth_enabled, state)
         self.by_number[number] = self._by_address[address] = scope
         self._paths[scope] = []
-        scope.deliveries.max_owed_bytes = MAX_OWED_BYTES // len(self.by_number)
+        scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self.by_number)
         if not self._has_timer:
             self._has_timer = True
-            self._call_later(IDLE_S, self._sweep)
+            self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
         return scope
 
-    def _on_notice(self, notice: bytes) -> None:
-        with_users, state = ACCESS.unpack_from(notice)
+    def _on_access_notice(self, notice: bytes) -> None:
+        auth_enabled, state = ACCESS.unpack_from(notice)
         keyspace_id, epoch = ADDRESS.unpack_from(notice, ACCESS.size)
         for address in ((keyspace_id, epoch), (keyspace_id, ANY_EPOCH)):
             if address in self._opening:
                 self._notices[address] = notice
-        for scope in [one for one in self.by_number.values() if one.keyspace_id == keyspace_id]:
-            scope.set_access(with_users, state)
-            if status := _ending(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
+        for scope in [scope for scope in self.by_number.values() if scope.keyspace_id == keyspace_id]:
+            scope.set_access(auth_enabled, state)
+            if status := _closing_error(scope.epoch, state if scope.epoch in (epoch, ANY_EPOCH) else DELETED):
                 self._drop(scope, status)
 
     def _drop(self, scope: Scope, status: Status) -> None:
         scope.member.calls.rejection = status  # for a lock that is between two steps
-        scope.end_streams(status)
+        scope.close_streams(status)
         scope.deliveries.close()
         self.past_events += scope.deliveries.events
-        self._to_watch(scope.number, b"", b"")
+        self._send_to_watch(scope.number, b"", b"")
         del self.by_number[scope.number], self._by_address[scope.keyspace_id, scope.epoch]
         for path in self._paths.pop(scope):
             del self.handlers[path]
 
-    def _sweep(self) -> None:
+    def _drop_idle(self) -> None:
         for scope in list(self.by_number.values()):
             was_used, scope.was_used = scope.was_used, bool(scope.member.streams or scope.deliveries.streams)
-            scope.deliveries.max_owed_bytes = MAX_OWED_BYTES // len(self.by_number)
+            scope.deliveries.max_retained_bytes = MAX_RETAINED_BYTES // len(self.by_number)
             if not was_used and not scope.was_used:
                 self._drop(scope, errors.STOPPED)
-        self._call_later(IDLE_S, self._sweep)
+        self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
 
-    def follow(self) -> None:
+    def sync_cluster_state(self) -> None:
         """Call it after a change of the leader or the membership."""
         for scope in self.by_number.values():
-            scope.follow(self._shared.member)
+            scope.sync_cluster_state(self._shared.member)
 
-    def on_deliveries(self, data: bytes, *, is_alone: bool) -> None:
+    def on_deliveries(self, data: bytes, *, is_only_frame: bool) -> None:
         """Takes a KEYSPACE_DELIVERIES frame."""
         parts = list(iter_sections(data))
         for number, payload in parts:
             if (scope := self.by_number.get(number)) is not None:
-                scope.deliveries.on_deliveries(payload, is_alone=is_alone and len(parts) == 1, at=0)
+                scope.deliveries.on_deliveries(payload, is_only_frame=is_only_frame and len(parts) == 1, offset=0)
 
-    def _to_watch(self, number: int, keyspace_id: bytes, payload: bytes) -> None:
+    def _send_to_watch(self, number: int, keyspace_id: bytes, payload: bytes) -> None:
         if not self._sections:
             self._call_soon(self._flush)
         self._sections += (SECTION.pack(number, len(keyspace_id) + len(payload)), keyspace_id, payload)
@@ -148,7 +148,7 @@ class Scopes:
         self._send(Process.WATCH, Kind.KEYSPACE_WATCHES, payload)
 
 
-def _ending(epoch: int, state: int) -> Status | None:
+def _closing_error(epoch: int, state: int) -> Status | None:
     """The error with which a scope ends in this state, if it does."""
     status = REJECTIONS.get(state)
     return status if state == DELETED or (epoch != ANY_EPOCH and status != errors.IS_FROZEN) else None

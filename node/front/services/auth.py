@@ -15,10 +15,18 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.auth.passwords import PasswordQueue, cost_of
-from kvorum.node.front.auth.tokens import Tokens, look_up
+from kvorum.node.front.auth.tokens import Tokens, read_with_retry
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.dispatch.interfaces import Calls
-from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed, too_large
+from kvorum.node.front.member import (
+    Caller,
+    Handler,
+    Member,
+    UnaryHandler,
+    authorize_unary,
+    is_too_large,
+    with_admission,
+)
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
 from kvorum.pb.rpc_pb2 import (
@@ -41,7 +49,7 @@ from kvorum.pb.rpc_pb2 import (
     AuthUserRevokeRoleRequest,
 )
 
-LOGGED: Final[dict[str, tuple[Any, Op]]] = {
+PROPOSED_METHODS: Final[dict[str, tuple[Any, Op]]] = {
     "AuthEnable": (AuthEnableRequest, Op.AUTH_ENABLE),
     "AuthDisable": (AuthDisableRequest, Op.AUTH_DISABLE),
     "UserDelete": (AuthUserDeleteRequest, Op.USER_DELETE),
@@ -52,7 +60,7 @@ LOGGED: Final[dict[str, tuple[Any, Op]]] = {
     "RoleGrantPermission": (AuthRoleGrantPermissionRequest, Op.ROLE_GRANT_PERMISSION),
     "RoleRevokePermission": (AuthRoleRevokePermissionRequest, Op.ROLE_REVOKE_PERMISSION),
 }
-READ: Final[dict[str, tuple[Any, Op, int]]] = {
+READ_METHODS: Final[dict[str, tuple[Any, Op, int]]] = {
     "AuthStatus": (AuthStatusRequest, Op.AUTH_STATUS, 0),
     "UserGet": (AuthUserGetRequest, Op.USER_GET, LINEARIZABLE),
     "UserList": (AuthUserListRequest, Op.USER_LIST, LINEARIZABLE),
@@ -75,21 +83,21 @@ class PasswordHasher(Protocol):
     max_cost: int
     """The highest bcrypt cost that logins accept."""
 
-    def hash(self, password: str, done: Callable[[str | Status], None]) -> None:
-        """Gives `done` the hash as text."""
+    def hash(self, password: str, on_done: Callable[[str | Status], None]) -> None:
+        """Gives `on_done` the hash as text."""
 
 
-def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler]:
+def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, UnaryHandler]:
     """The unary methods of etcdserverpb.Auth by path."""
     calls = member.calls
 
     def propose(op: Op, sink: Sink, token: int, caller: Caller, body: bytes) -> None:
-        if too_large(member.limits, body):
+        if is_too_large(member.limits, body):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         else:
             calls.propose(sink, token, op, body, caller.user)
 
-    def logged(message_type: Any, op: Op) -> Handler:
+    def proposal_handler(message_type: Any, op: Op) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             status = parse_error(message_type, message)
             if status is None:
@@ -99,7 +107,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
 
         return handle
 
-    def read(message_type: Any, op: Op, flags: int) -> Handler:
+    def read_handler(message_type: Any, op: Op, flags: int) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             status = parse_error(message_type, message)
             if status is None:
@@ -109,22 +117,22 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
 
         return handle
 
-    def hashed(request: Any, op: Op, sink: Sink, token: int, caller: Caller) -> None:
+    def hash_and_propose(request: Any, op: Op, sink: Sink, token: int, caller: Caller) -> None:
         """Proposes a request with its password replaced by the hash (A51)."""
 
-        def on_hash(found: str | Status) -> None:
-            if isinstance(found, Status):
-                sink.fail(token, *found)
+        def on_hash(result: str | Status) -> None:
+            if isinstance(result, Status):
+                sink.fail(token, *result)
             else:
-                request.hashedPassword = b64encode(found.encode()).decode()
+                request.hashedPassword = b64encode(result.encode()).decode()
                 request.password = ""
                 propose(op, sink, token, caller, request.SerializeToString())
 
         # Only root may spend the member's CPU on hashing.
-        hash_it = partial(passwords.hash, request.password, on_hash)
-        if_allowed(member, caller, Op.IS_ROOT, sink, token, hash_it)
+        start_hashing = partial(passwords.hash, request.password, on_hash)
+        authorize_unary(member, caller, Op.IS_ROOT, sink, token, start_hashing)
 
-    def add(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
+    def add_user(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:
             request = AuthUserAddRequest.FromString(message)
         except DecodeError as error:
@@ -135,7 +143,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
         elif request.options.no_password:
             propose(Op.USER_ADD, sink, token, caller, message)
         else:
-            hashed(request, Op.USER_ADD, sink, token, caller)
+            hash_and_propose(request, Op.USER_ADD, sink, token, caller)
 
     def change_password(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:
@@ -144,7 +152,7 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
             sink.fail(token, *unmarshal_error(error))
             return
         if request.password:
-            hashed(request, Op.USER_CHANGE_PASSWORD, sink, token, caller)
+            hash_and_propose(request, Op.USER_CHANGE_PASSWORD, sink, token, caller)
         elif (cost := _cost_of(request.hashedPassword)) > passwords.max_cost:
             text = f"auth: hashedPassword has cost {cost}, above the maximum of {passwords.max_cost}"
             sink.fail(token, errors.Code.INVALID_ARGUMENT, text)
@@ -152,12 +160,12 @@ def unary(member: Member, passwords: PasswordHasher) -> dict[str, GuardedHandler
             propose(Op.USER_CHANGE_PASSWORD, sink, token, caller, message)
 
     methods = {
-        "UserAdd": add,
+        "UserAdd": add_user,
         "UserChangePassword": change_password,
-        **{name: logged(*one) for name, one in LOGGED.items()},
-        **{name: read(*one) for name, one in READ.items()},
+        **{name: proposal_handler(*spec) for name, spec in PROPOSED_METHODS.items()},
+        **{name: read_handler(*spec) for name, spec in READ_METHODS.items()},
     }
-    return {f"/etcdserverpb.Auth/{name}": guarded(member, handler) for name, handler in methods.items()}
+    return {f"/etcdserverpb.Auth/{name}": with_admission(member, handler) for name, handler in methods.items()}
 
 
 class Authenticator:
@@ -175,51 +183,53 @@ class Authenticator:
         except DecodeError as error:
             sink.fail(token, *unmarshal_error(error))
         else:
-            login = Login(self, request, partial(_answer, sink, token))
-            sink.when_gone(token, login.give_up)
-            look_up(self.calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
+            login = LoginAttempt(self, request, partial(_respond, sink, token))
+            sink.on_abandon(token, login.cancel)
+            read_with_retry(self.calls, Op.PASSWORD, request.name.encode(), LINEARIZABLE, login.on_hash)
 
 
-class Login:
+class LoginAttempt:
     """A login in progress."""
 
     def __init__(
-        self, logins: Authenticator, request: AuthenticateRequest, done: Callable[[bytes | Status], None]
+        self, authenticator: Authenticator, request: AuthenticateRequest, on_done: Callable[[bytes | Status], None]
     ) -> None:
-        self._logins = logins
+        self._authenticator = authenticator
         self._request = request
-        self._done = done
-        self._leave: Callable[[], None] | None = None
-        self._gone = False
+        self._on_done = on_done
+        self._cancel_check: Callable[[], None] | None = None
+        self._is_cancelled = False
         self._revision = 0
         self._hash = b""
 
-    def on_hash(self, found: bytes | Status) -> None:
+    def on_hash(self, result: bytes | Status) -> None:
         """Receives the user's password hash from apply; empty for an unknown user."""
-        if isinstance(found, Status):
-            self._done(found)
-        elif not self._gone:
-            self._revision, self._hash = int.from_bytes(found[:8], "little"), found[8:]
-            self._leave = self._logins.passwords.check(self._request.password, self._hash, self._on_checked)
+        if isinstance(result, Status):
+            self._on_done(result)
+        elif not self._is_cancelled:
+            self._revision, self._hash = int.from_bytes(result[:8], "little"), result[8:]
+            self._cancel_check = self._authenticator.passwords.verify(
+                self._request.password, self._hash, self._on_checked
+            )
 
-    def give_up(self) -> None:
+    def cancel(self) -> None:
         """Cancels the queued password check because the client has disconnected."""
-        self._gone = True
-        if self._leave is not None:
-            self._leave()
+        self._is_cancelled = True
+        if self._cancel_check is not None:
+            self._cancel_check()
 
-    def _on_checked(self, is_right: bool | Status) -> None:
-        self._leave = None
-        if isinstance(is_right, Status):
-            self._done(is_right)
-        elif not is_right:
-            self._done(errors.AUTH_FAILED)
-        elif not self._gone:
-            self._logins.tokens.issue(self._request.name, self._hash, self._revision, self._done)
+    def _on_checked(self, matches: bool | Status) -> None:
+        self._cancel_check = None
+        if isinstance(matches, Status):
+            self._on_done(matches)
+        elif not matches:
+            self._on_done(errors.AUTH_FAILED)
+        elif not self._is_cancelled:
+            self._authenticator.tokens.issue(self._request.name, self._hash, self._revision, self._on_done)
 
 
-def _answer(sink: Any, token: int, answer: bytes | Status) -> None:
-    if isinstance(answer, Status):
-        sink.fail(token, *answer)
+def _respond(sink: Any, token: int, result: bytes | Status) -> None:
+    if isinstance(result, Status):
+        sink.fail(token, *result)
     else:
-        sink.reply(token, answer)
+        sink.reply(token, result)

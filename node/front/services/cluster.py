@@ -11,7 +11,15 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.errors import ApiError, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed, too_large
+from kvorum.node.front.member import (
+    Caller,
+    Handler,
+    Member,
+    UnaryHandler,
+    authorize_unary,
+    is_too_large,
+    with_admission,
+)
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.node.start.ids import added_member_id
 from kvorum.pb.internal_pb2 import MemberChange
@@ -25,13 +33,13 @@ from kvorum.pb.rpc_pb2 import (
 from kvorum.urls import Url, parse_url
 
 
-def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> dict[str, GuardedHandler]:
+def unary_handlers(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> dict[str, UnaryHandler]:
     """The unary methods of etcdserverpb.Cluster by path; an added member's id depends on the time `unix_s` (M3)."""
 
-    def changes(message_type: Any, op: Op, change_of: Callable[[Any], MemberChange]) -> Handler:
+    def change_handler(message_type: Any, op: Op, to_change: Callable[[Any], MemberChange]) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             try:
-                change = change_of(message_type.FromString(message))
+                change = to_change(message_type.FromString(message))
             except DecodeError as error:
                 sink.fail(token, *unmarshal_error(error))
                 return
@@ -39,15 +47,17 @@ def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> 
                 sink.fail(token, *error.status)
                 return
             body = change.SerializeToString()
-            if too_large(member.limits, body):
+            if is_too_large(member.limits, body):
                 sink.fail(token, *errors.REQUEST_TOO_LARGE)
             else:
-                if_allowed(member, caller, Op.IS_ROOT, sink, token, partial(member.calls.change, sink, token, op, body))
+                authorize_unary(
+                    member, caller, Op.IS_ROOT, sink, token, partial(member.calls.send_change, sink, token, op, body)
+                )
 
         return handle
 
-    def added(request: MemberAddRequest) -> MemberChange:
-        urls = sorted(peer_urls(request.peerURLs), key=str)
+    def add_change(request: MemberAddRequest) -> MemberChange:
+        urls = sorted(parse_peer_urls(request.peerURLs), key=str)
         return MemberChange(
             ID=added_member_id(urls, int(unix_s())),
             peerURLs=map(str, urls),
@@ -55,29 +65,29 @@ def unary(member: Member, *, max_learners: int, unix_s: Callable[[], float]) -> 
             max_learners=max_learners,
         )
 
-    def updated(request: MemberUpdateRequest) -> MemberChange:
+    def update_change(request: MemberUpdateRequest) -> MemberChange:
         try:
-            urls = peer_urls(request.peerURLs)
+            urls = parse_peer_urls(request.peerURLs)
         except ApiError:  # "member not found" takes precedence; with valid URLs, apply checks that
             if request.ID in member.members:
                 raise
             raise ApiError(errors.MEMBER_NOT_FOUND) from None
         return MemberChange(ID=request.ID, peerURLs=map(str, urls))
 
-    def named(request: Any) -> MemberChange:
+    def change_by_id(request: Any) -> MemberChange:
         return MemberChange(ID=request.ID)
 
     methods = {
-        "MemberAdd": changes(MemberAddRequest, Op.MEMBER_ADD, added),
-        "MemberRemove": changes(MemberRemoveRequest, Op.MEMBER_REMOVE, named),
-        "MemberUpdate": changes(MemberUpdateRequest, Op.MEMBER_UPDATE, updated),
-        "MemberPromote": changes(MemberPromoteRequest, Op.MEMBER_PROMOTE, named),
+        "MemberAdd": change_handler(MemberAddRequest, Op.MEMBER_ADD, add_change),
+        "MemberRemove": change_handler(MemberRemoveRequest, Op.MEMBER_REMOVE, change_by_id),
+        "MemberUpdate": change_handler(MemberUpdateRequest, Op.MEMBER_UPDATE, update_change),
+        "MemberPromote": change_handler(MemberPromoteRequest, Op.MEMBER_PROMOTE, change_by_id),
     }
-    guards = {f"/etcdserverpb.Cluster/{name}": guarded(member, handler) for name, handler in methods.items()}
-    return {**guards, "/etcdserverpb.Cluster/MemberList": member_list(member)}
+    wrapped = {f"/etcdserverpb.Cluster/{name}": with_admission(member, handler) for name, handler in methods.items()}
+    return {**wrapped, "/etcdserverpb.Cluster/MemberList": member_list_handler(member)}
 
 
-def member_list(member: Member) -> GuardedHandler:
+def member_list_handler(member: Member) -> UnaryHandler:
     """MemberList, which named keyspaces also have."""
 
     def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
@@ -89,10 +99,10 @@ def member_list(member: Member) -> GuardedHandler:
             flags = LINEARIZABLE if request.linearizable else 0
             member.calls.read(sink, token, Op.MEMBER_LIST, message, flags, caller.user)
 
-    return guarded(member, handle)
+    return with_admission(member, handle)
 
 
-def peer_urls(texts: Iterable[str]) -> list[Url]:
+def parse_peer_urls(texts: Iterable[str]) -> list[Url]:
     """The URLs in the order given. Raises MemberBadURLs, also when there are none (M1, M21)."""
     try:
         urls = [parse_url(text) for text in texts]

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.errors import Code, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import AnyHead, GuardedHandler, Member, enter
+from kvorum.node.front.member import CallHeaders, Member, UnaryHandler, register_stream
 from kvorum.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 SERVING = HealthCheckResponse(status=HealthCheckResponse.SERVING).SerializeToString()
@@ -32,19 +32,18 @@ class Health:
         self.state = SERVING
         self.watches: dict[HealthWatch, None] = {}
 
-    def set_serving(self, serves: bool) -> None:
-        """Updates the serving status."""
-        state = SERVING if serves else NOT_SERVING
+    def set_serving(self, is_serving: bool) -> None:
+        state = SERVING if is_serving else NOT_SERVING
         if state != self.state:
             self.state = state
-            for watch_ in self.watches:
-                watch_.say(state)
+            for watcher in self.watches:
+                watcher.send_status(state)
 
 
-def unary(health: Health) -> dict[str, GuardedHandler]:
+def unary_handlers(health: Health) -> dict[str, UnaryHandler]:
     """The unary method by path."""
 
-    def check(sink: Sink, token: int, _head: AnyHead, message: bytes) -> None:
+    def check(sink: Sink, token: int, _head: CallHeaders, message: bytes) -> None:
         try:
             request = HealthCheckRequest.FromString(message)
         except DecodeError as error:
@@ -65,18 +64,18 @@ class HealthWatch:
         self._member = member
         self._health = health
         self._stream = stream
-        self._asked = False
-        self._ended = False
+        self._has_request = False
+        self._closed = False
         member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
-        if self._asked or self._ended:
+        if self._has_request or self._closed:
             return  # the transport rejects a second request message
-        self._asked = True
+        self._has_request = True
         try:
             request = HealthCheckRequest.FromString(message)
         except DecodeError as error:
-            self._end(*unmarshal_error(error))
+            self._close(*unmarshal_error(error))
             return
         if request.service:
             self._stream.send(SERVICE_UNKNOWN)
@@ -84,26 +83,24 @@ class HealthWatch:
             self._stream.send(self._health.state)
             self._health.watches[self] = None
 
-    def say(self, state: bytes) -> None:
-        """Sends a new status."""
+    def send_status(self, state: bytes) -> None:
         self._stream.send(state)
 
     def on_half_close(self) -> None:
-        if not self._asked:
-            self._end(Code.INTERNAL, "cardinality violation: expected one request message")
+        if not self._has_request:
+            self._close(Code.INTERNAL, "cardinality violation: expected one request message")
 
     def on_cancel(self, _reason: object) -> None:
-        self._ended = True
+        self._closed = True
         self._health.watches.pop(self, None)
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)
 
     def stop(self, status: errors.Status) -> None:
-        """See Stoppable."""
-        self._end(*status)
+        self._close(*status)
 
-    def _end(self, code: int, text: str) -> None:
-        if not self._ended:
+    def _close(self, code: int, text: str) -> None:
+        if not self._closed:
             self.on_cancel(None)
             self._stream.end(code, text)
 
@@ -111,12 +108,12 @@ class HealthWatch:
         pass
 
 
-def watch(member: Member, health: Health) -> Callable[[Any, AnyHead], HealthWatch]:
+def watch_opener(member: Member, health: Health) -> Callable[[Any, CallHeaders], HealthWatch]:
     """Opens Watch calls. A learner serves `Check`, but no stream of this kind (M25, M26)."""
 
-    def open_(stream: Any, head: AnyHead) -> HealthWatch:
+    def open_(stream: Any, head: CallHeaders) -> HealthWatch:
         handler = HealthWatch(member, health, stream)
-        enter(member, handler, stream, head)
+        register_stream(member, handler, stream, head)
         return handler
 
     return open_

@@ -13,16 +13,16 @@ from kvorum.errors import ApiError, Status, unmarshal_error
 from kvorum.node import check
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
-    ANYONE,
-    AnyHead,
+    ANONYMOUS,
     Caller,
-    GuardedHandler,
+    CallHeaders,
     Handler,
     Member,
-    enter,
-    guarded,
-    identify,
-    too_large,
+    UnaryHandler,
+    is_too_large,
+    register_stream,
+    resolve_user,
+    with_admission,
 )
 from kvorum.node.guarded_txn import guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
@@ -39,16 +39,16 @@ class RangeStreamCall:
     def __init__(self, member: Member, stream: Any) -> None:
         self._member = member
         self._stream = stream
-        self._asked = False
-        self._ended = False
+        self._has_request = False
+        self._closed = False
         self._sequence = 0
-        self._credit_owed = 0
-        self.caller = ANYONE
+        self._unacknowledged_chunks = 0
+        self.caller = ANONYMOUS
 
     def on_message(self, message: bytes) -> None:
-        if self._asked or self._ended:
+        if self._has_request or self._closed:
             return  # the transport rejects a second request message
-        self._asked = True
+        self._has_request = True
         try:
             request = RangeRequest.FromString(message)
             check.check_range_stream(request)
@@ -58,49 +58,47 @@ class RangeStreamCall:
             self.stop(error.status)
         else:
             flags = 0 if request.serializable else LINEARIZABLE
-            identify(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
+            resolve_user(self._member, self.caller, partial(self._read, message, flags | DEFERRABLE))
 
     def _read(self, message: bytes, flags: int, user: bytes) -> None:
-        self._sequence = self._member.calls.next_read
+        self._sequence = self._member.calls.next_read_sequence
         self._member.calls.read(self, 0, Op.RANGE_STREAM, message, flags, user)
 
     def on_half_close(self) -> None:
-        if not self._asked:
+        if not self._has_request:
             self.fail(0, errors.Code.INTERNAL, "cardinality violation: expected one request message")
 
     def on_cancel(self, _reason: object) -> None:
-        self._ended = True
+        self._closed = True
         self._member.leader_streams.pop(self, None)
         self.on_writable()
 
     def on_writable(self) -> None:
         """Each chunk is acknowledged to apply once, with credit for another or with a cancellation."""
-        while self._credit_owed and (self._ended or self._stream.writable):
-            self._credit_owed -= 1
-            self._member.calls.credit_stream(self._sequence, goes_on=not self._ended)
+        while self._unacknowledged_chunks and (self._closed or self._stream.writable):
+            self._unacknowledged_chunks -= 1
+            self._member.calls.credit_stream(self._sequence, keep_going=not self._closed)
 
-    def part(self, _token: int, message: bytes) -> None:
-        """See PartSink."""
-        if not self._ended:
+    def partial_reply(self, _token: int, message: bytes) -> None:
+        if not self._closed:
             self._stream.send(message)
-        self._credit_owed += 1
+        self._unacknowledged_chunks += 1
         self.on_writable()
 
     def reply(self, _token: int, message: bytes) -> None:
         """The last chunk."""
-        if not self._ended:
+        if not self._closed:
             self.on_cancel(None)
             self._stream.send(message)
             self._stream.end(0, "")
 
     def fail(self, _token: int, code: int, text: str) -> None:
         """The call failed, perhaps after some chunks."""
-        if not self._ended:
+        if not self._closed:
             self.on_cancel(None)
             self._stream.end(code, text)
 
     def stop(self, status: Status) -> None:
-        """See Stoppable."""
         self.fail(0, *status)
 
 
@@ -113,7 +111,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         # Not parsed here: apply validates it and decides whether it needs a read index.
         calls.read(sink, token, RANGE, message, DEFERRABLE, caller.user)
 
-    def logged(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
+    def proposal_handler(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
         """A handler that validates a request and proposes it unchanged."""
 
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
@@ -124,7 +122,7 @@ def handlers(member: Member) -> dict[str, Handler]:
             except ApiError as error:
                 sink.fail(token, *error.status)
             else:
-                if too_large(limits, message):
+                if is_too_large(limits, message):
                     sink.fail(token, *errors.REQUEST_TOO_LARGE)
                 else:
                     calls.propose(sink, token, op, message, caller.user)
@@ -132,7 +130,7 @@ def handlers(member: Member) -> dict[str, Handler]:
         return handle
 
     def txn(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        if guarded_put(message) and limits.max_txn_ops > 0 and not too_large(limits, message):
+        if guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
             calls.propose(sink, token, TXN, message, caller.user)
             return
         try:
@@ -146,25 +144,25 @@ def handlers(member: Member) -> dict[str, Handler]:
             if check.is_read_only(request):
                 flags = 0 if check.is_serializable(request) else LINEARIZABLE
                 calls.read(sink, token, Op.TXN_READ, message, flags | DEFERRABLE, caller.user)
-            elif too_large(limits, message):
+            elif is_too_large(limits, message):
                 sink.fail(token, *errors.REQUEST_TOO_LARGE)
             else:
                 calls.propose(sink, token, TXN, message, caller.user)
 
     return {
         methods.RANGE: range_,
-        methods.PUT: logged(PutRequest, check.check_put, Op.PUT),
-        methods.DELETE_RANGE: logged(DeleteRangeRequest, check.check_delete_range, Op.DELETE_RANGE),
+        methods.PUT: proposal_handler(PutRequest, check.check_put, Op.PUT),
+        methods.DELETE_RANGE: proposal_handler(DeleteRangeRequest, check.check_delete_range, Op.DELETE_RANGE),
         methods.TXN: txn,
-        methods.COMPACT: logged(CompactionRequest, lambda _: None, Op.COMPACT),
+        methods.COMPACT: proposal_handler(CompactionRequest, lambda _: None, Op.COMPACT),
     }
 
 
-def unary(member: Member) -> dict[str, GuardedHandler]:
+def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
     """The handlers, wrapped in the admission checks."""
-    guards = {path: guarded(member, handler) for path, handler in handlers(member).items()}
-    guards[methods.RANGE] = guarded(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
-    return guards
+    wrapped = {path: with_admission(member, handler) for path, handler in handlers(member).items()}
+    wrapped[methods.RANGE] = with_admission(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
+    return wrapped
 
 
 def is_serializable(message: bytes) -> bool:
@@ -175,12 +173,12 @@ def is_serializable(message: bytes) -> bool:
         return True
 
 
-def range_stream(member: Member) -> Callable[[Any, AnyHead], RangeStreamCall]:
+def range_stream_opener(member: Member) -> Callable[[Any, CallHeaders], RangeStreamCall]:
     """Opens RangeStream calls."""
 
-    def open_(stream: Any, head: AnyHead) -> RangeStreamCall:
+    def open_(stream: Any, head: CallHeaders) -> RangeStreamCall:
         call = RangeStreamCall(member, stream)
-        call.caller = enter(member, call, stream, head)
+        call.caller = register_stream(member, call, stream, head)
         return call
 
     return open_

@@ -12,16 +12,16 @@ from kvorum import errors, methods
 from kvorum.errors import Status, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.member import (
-    ANYONE,
+    ANONYMOUS,
     KEEP_ALIVE,
-    AnyHead,
     Caller,
-    GuardedHandler,
+    CallHeaders,
     Handler,
     Member,
-    enter,
-    guarded,
-    identify,
+    UnaryHandler,
+    register_stream,
+    resolve_user,
+    with_admission,
 )
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, Op
@@ -43,13 +43,16 @@ MAX_PENDING_KEEP_ALIVES: Final = 1024
 """Pending keep-alives per stream; at this limit the stream is no longer read."""
 
 
-def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, Handler]:
+def handlers(
+    member: Member, random_lease_id: Callable[[], int], *, prioritises_revokes: bool = False
+) -> dict[str, Handler]:
     """The unary methods of etcdserverpb.Lease by path, for admitted calls.
 
-    `random_id` returns 63 random bits for a lease ID. `revokes_first` gives revocations priority under overload.
+    `random_lease_id` returns 63 random bits for a lease ID. `prioritises_revokes` gives revocations priority under
+    overload.
     """
     calls = member.calls
-    revoke = calls.propose_urgently if revokes_first else calls.propose
+    revoke = calls.propose_urgently if prioritises_revokes else calls.propose
 
     def grant(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         try:
@@ -62,12 +65,12 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
             return
         # The ID and TTL are settled here and logged, so that applying the entry is deterministic.
         while request.ID == 0:
-            request.ID = random_id()
+            request.ID = random_lease_id()
         if request.TTL < member.limits.min_lease_ttl_s:
             request.TTL = member.limits.min_lease_ttl_s
         calls.propose(sink, token, Op.LEASE_GRANT, request.SerializeToString(), caller.user)
 
-    def forward(message_type: Any, op: Op) -> Handler:
+    def forwarding_handler(message_type: Any, op: Op) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             status = parse_error(message_type, message)
             if status is not None:
@@ -75,8 +78,8 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
             elif op is Op.LEASE_REVOKE:
                 revoke(sink, token, op, message, caller.user)
             elif op is Op.LEASE_TIME_TO_LIVE:  # a linearizable read at the leader
-                question = known_fields(message_type, message)
-                calls.leader_reads.ask(sink, token, op, question, LINEARIZABLE, caller.user)
+                request = strip_unknown_fields(message_type, message)
+                calls.leader_reads.query(sink, token, op, request, LINEARIZABLE, caller.user)
             else:
                 calls.read(sink, token, op, message, 0, caller.user)
 
@@ -84,27 +87,29 @@ def handlers(member: Member, random_id: Callable[[], int], *, revokes_first: boo
 
     return {
         methods.LEASE_GRANT: grant,
-        methods.LEASE_REVOKE: forward(LeaseRevokeRequest, Op.LEASE_REVOKE),
-        methods.TIME_TO_LIVE: forward(LeaseTimeToLiveRequest, Op.LEASE_TIME_TO_LIVE),
-        methods.LEASE_LEASES: forward(LeaseLeasesRequest, Op.LEASE_LEASES),
+        methods.LEASE_REVOKE: forwarding_handler(LeaseRevokeRequest, Op.LEASE_REVOKE),
+        methods.TIME_TO_LIVE: forwarding_handler(LeaseTimeToLiveRequest, Op.LEASE_TIME_TO_LIVE),
+        methods.LEASE_LEASES: forwarding_handler(LeaseLeasesRequest, Op.LEASE_LEASES),
     }
 
 
-def unary(member: Member, random_id: Callable[[], int], *, revokes_first: bool = False) -> dict[str, GuardedHandler]:
+def unary_handlers(
+    member: Member, random_lease_id: Callable[[], int], *, prioritises_revokes: bool = False
+) -> dict[str, UnaryHandler]:
     """The handlers, wrapped in the admission checks."""
-    behind = handlers(member, random_id, revokes_first=revokes_first)
-    return {path: guarded(member, handler) for path, handler in behind.items()}
+    unwrapped = handlers(member, random_lease_id, prioritises_revokes=prioritises_revokes)
+    return {path: with_admission(member, handler) for path, handler in unwrapped.items()}
 
 
-def known_fields(message_type: Any, message: bytes) -> bytes:
+def strip_unknown_fields(message_type: Any, message: bytes) -> bytes:
     """Strips unknown fields, of any size, before a request is forwarded to the leader."""
     if len(message) <= QUERY_BYTES:
         return message
-    question = message_type.FromString(message)
-    question.DiscardUnknownFields()
-    kept = question.SerializeToString()
-    assert isinstance(kept, bytes)
-    return kept
+    request = message_type.FromString(message)
+    request.DiscardUnknownFields()
+    stripped = request.SerializeToString()
+    assert isinstance(stripped, bytes)
+    return stripped
 
 
 class KeepAliveStream:
@@ -118,82 +123,83 @@ class KeepAliveStream:
         self._stream = stream
         self._next_token = 0
         self._first_token = 0
-        self._answers: deque[bytes | None] = deque()
+        self._responses: deque[bytes | None] = deque()
         self._half_closed = False
-        self._ended = False
-        self.caller = ANYONE
+        self._closed = False
+        self.caller = ANONYMOUS
         member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
-        if self._ended:
+        if self._closed:
             return
         try:
             LeaseKeepAliveRequest.FromString(message)
         except DecodeError as error:
-            self._member.count_stream_end(KEEP_ALIVE, CancelReason.FAULT)
-            self._end(*unmarshal_error(error))
+            self._member.count_stream_failure(KEEP_ALIVE, CancelReason.FAULT)
+            self._close(*unmarshal_error(error))
             return
         token = self._next_token
         self._next_token += 1
-        self._answers.append(None)
-        if len(self._answers) == MAX_PENDING_KEEP_ALIVES:
+        self._responses.append(None)
+        if len(self._responses) == MAX_PENDING_KEEP_ALIVES:
             self._stream.pause_reading()
-        question = known_fields(LeaseKeepAliveRequest, message)
-        ask = self._member.calls.leader_reads.ask
-        identify(self._member, self.caller, lambda user: ask(self, token, Op.LEASE_KEEP_ALIVE, question, 0, user))
+        request = strip_unknown_fields(LeaseKeepAliveRequest, message)
+        query_leader = self._member.calls.leader_reads.query
+        resolve_user(
+            self._member, self.caller, lambda user: query_leader(self, token, Op.LEASE_KEEP_ALIVE, request, 0, user)
+        )
 
     def on_half_close(self) -> None:
         self._half_closed = True
-        if not self._answers:
-            self._end(0, "")
+        if not self._responses:
+            self._close(0, "")
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        self._member.count_stream_end(KEEP_ALIVE, reason)
-        self._ended = True
+        self._member.count_stream_failure(KEEP_ALIVE, reason)
+        self._closed = True
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)
 
     def stop(self, status: Status) -> None:
-        """See Stoppable."""
-        self._end(*status)
+        self._close(*status)
 
     def on_writable(self) -> None:
-        self._send()
+        self._send_ready_responses()
 
     def reply(self, token: int, message: bytes) -> None:
         """Apply responded to the request `token`."""
-        if self._ended:
+        if self._closed:
             return
-        self._answers[token - self._first_token] = message
-        self._send()
+        self._responses[token - self._first_token] = message
+        self._send_ready_responses()
 
     def fail(self, _token: int, code: int, text: str) -> None:
         """A failed keep-alive closes the stream."""
-        self._end(code, text)
+        self._close(code, text)
 
-    def _send(self) -> None:
-        answers = self._answers
-        full = len(answers) >= MAX_PENDING_KEEP_ALIVES
-        while not self._ended and answers and answers[0] is not None and self._stream.writable:
-            self._stream.send(answers.popleft())
+    def _send_ready_responses(self) -> None:
+        responses = self._responses
+        full = len(responses) >= MAX_PENDING_KEEP_ALIVES
+        while not self._closed and responses and responses[0] is not None and self._stream.writable:
+            self._stream.send(responses.popleft())
             self._first_token += 1
-        if full and len(answers) < MAX_PENDING_KEEP_ALIVES and not self._ended:
+        if full and len(responses) < MAX_PENDING_KEEP_ALIVES and not self._closed:
             self._stream.resume_reading()
-        if self._half_closed and not answers:
-            self._end(0, "")
+        if self._half_closed and not responses:
+            self._close(0, "")
 
-    def _end(self, code: int, text: str) -> None:
-        if not self._ended:
+    def _close(self, code: int, text: str) -> None:
+        if not self._closed:
             self.on_cancel(None)
             self._stream.end(code, text)
 
 
-def keep_alive(member: Member) -> Callable[[Any, AnyHead], KeepAliveStream]:
+def keep_alive_opener(member: Member) -> Callable[[Any, CallHeaders], KeepAliveStream]:
     """Opens LeaseKeepAlive streams."""
 
-    def open_(stream: Any, head: AnyHead) -> KeepAliveStream:
+    def open_(stream: Any, head: CallHeaders) -> KeepAliveStream:
         handler = KeepAliveStream(member, stream)
-        handler.caller = enter(member, handler, stream, head)
+        handler.caller = register_stream(member, handler, stream, head)
         return handler
 
     return open_

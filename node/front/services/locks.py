@@ -16,7 +16,16 @@ from kvorum.client.recipes import protocol
 from kvorum.client.recipes.protocol import NextEvent, Notify, Recipe
 from kvorum.errors import ApiError, Code, Status, unmarshal_error
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import AnyHead, Caller, GuardedHandler, Handler, Member, admitted, guarded, identify
+from kvorum.node.front.member import (
+    Caller,
+    CallHeaders,
+    Handler,
+    Member,
+    UnaryHandler,
+    admit_stream,
+    resolve_user,
+    with_admission,
+)
 from kvorum.node.front.services import kv, lease
 from kvorum.node.front.watch.service import WatchService, WatchStream
 from kvorum.node.links.requests import INTERNAL_USER
@@ -46,129 +55,128 @@ REQUESTS: Final[dict[type[Any], tuple[str, type[Message]]]] = {
 """Recipe request type -> its method and response type."""
 
 RECIPES: Final[dict[str, tuple[type[Message], Callable[[Any], Recipe]]]] = {
-    methods.LOCK: (LockRequest, lambda asked: protocol.lock(asked.name, asked.lease)),
-    methods.UNLOCK: (UnlockRequest, lambda asked: protocol.unlock(asked.key)),
-    methods.CAMPAIGN: (CampaignRequest, lambda asked: protocol.campaign(asked.name, asked.lease, asked.value)),
-    methods.PROCLAIM: (ProclaimRequest, lambda asked: protocol.proclaim(_leader(asked), asked.value)),
-    methods.RESIGN: (ResignRequest, lambda asked: protocol.resign(_leader(asked))),
-    methods.LEADER: (LeaderRequest, lambda asked: protocol.leader_of(asked.name)),
+    methods.LOCK: (LockRequest, lambda request: protocol.lock(request.name, request.lease)),
+    methods.UNLOCK: (UnlockRequest, lambda request: protocol.unlock(request.key)),
+    methods.CAMPAIGN: (CampaignRequest, lambda request: protocol.campaign(request.name, request.lease, request.value)),
+    methods.PROCLAIM: (ProclaimRequest, lambda request: protocol.proclaim(_leader_key(request), request.value)),
+    methods.RESIGN: (ResignRequest, lambda request: protocol.resign(_leader_key(request))),
+    methods.LEADER: (LeaderRequest, lambda request: protocol.leader_of(request.name)),
 }
 """Unary method -> its request type and recipe."""
 
 
-def _leader(asked: Any) -> Any:
-    return asked.leader if asked.HasField("leader") else None
+def _leader_key(request: Any) -> Any:
+    return request.leader if request.HasField("leader") else None
 
 
 class WaitingSink(Sink, Protocol):
     """A Sink that reports when its call is abandoned."""
 
-    def when_gone(self, token: int, gone: Callable[[], None], /) -> None:
-        """Calls `gone()` if the call is cancelled, times out or is disconnected before its response."""
+    def on_abandon(self, token: int, callback: Callable[[], None], /) -> None:
+        """Calls `callback()` if the call is cancelled, times out or is disconnected before its response."""
 
 
-class RecipeCaller(Protocol):
+class RecipeListener(Protocol):
     """The receiver of a recipe's responses."""
 
-    def tell(self, message: bytes, /) -> bool:
-        """Sends one response. False pauses the recipe until `RecipeRun.go_on`."""
+    def send_response(self, message: bytes, /) -> bool:
+        """Sends one response. False pauses the recipe until `RecipeRun.resume`."""
 
-    def ended(self, status: Status | None, /) -> None:
+    def on_finished(self, status: Status | None, /) -> None:
         """The recipe has finished, possibly with an error."""
 
 
 class RecipeRun:
     """A running recipe, with one operation in flight at a time. It is the Sink of the recipe's requests."""
 
-    def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeCaller) -> None:
+    def __init__(self, locks: LockService, caller: Caller, recipe: Recipe, listener: RecipeListener) -> None:
         self._locks = locks
         self._caller = caller
         self._recipe = recipe
         self._listener = listener
-        self._reply: type[Message] = TxnResponse
+        self._reply_type: type[Message] = TxnResponse
         self._wait: EventWait | None = None
-        self._held = False
-        self._given_up = False
+        self._is_paused = False
+        self._is_aborted = False
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Starts the first operation."""
-        self._next(None)
+        self._advance(None)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Resumes once the caller is writable again."""
-        if self._held:
-            self._held = False
-            self._next(None)
+        if self._is_paused:
+            self._is_paused = False
+            self._advance(None)
 
-    def give_up(self, status: Status = errors.CANCELED) -> None:
+    def abort(self, status: Status = errors.CANCELED) -> None:
         """Aborts the recipe and cleans up, after any request in flight completes."""
-        self._given_up = True
+        self._is_aborted = True
         if self._wait is not None:
-            self._wait.leave()
-            self.on_lost(status)
-        elif self._held:
-            self._held = False
-            self._next(None, ApiError(status))
+            self._wait.cancel()
+            self.on_watch_closed(status)
+        elif self._is_paused:
+            self._is_paused = False
+            self._advance(None, ApiError(status))
 
     # responses
 
     def reply(self, _token: int, message: bytes) -> None:
-        """See Sink."""
-        self._next(self._reply.FromString(message))
+        self._advance(self._reply_type.FromString(message))
 
     def fail(self, _token: int, code: int, text: str) -> None:
         """See Sink. Errors inside a recipe become UNKNOWN, except CANCELLED and DEADLINE_EXCEEDED (LE10)."""
-        kept = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or (code, text) in errors.NOT_ACTIVE
-        self._next(None, ApiError(Status(code if kept else Code.UNKNOWN, text)))
+        keeps_code = code in (Code.CANCELLED, Code.DEADLINE_EXCEEDED) or (code, text) in errors.NOT_ACTIVE
+        self._advance(None, ApiError(Status(code if keeps_code else Code.UNKNOWN, text)))
 
     def on_event(self, reply: WatchResponse) -> None:
         """The awaited event has arrived."""
         self._wait = None
-        self._next(reply)
+        self._advance(reply)
 
-    def on_lost(self, status: Status) -> None:
+    def on_watch_closed(self, status: Status) -> None:
         """The watch was closed."""
         self._wait = None
-        self._next(None, ApiError(status))
+        self._advance(None, ApiError(status))
 
-    def _next(self, answer: object, error: ApiError | None = None) -> None:
+    def _advance(self, response: object, error: ApiError | None = None) -> None:
         recipe = self._recipe
         if error is not None and error.status in errors.NOT_ACTIVE:
             recipe.close()  # the key stays: a retry with the same lease keeps its position in the queue
-            self._listener.ended(error.status)
+            self._listener.on_finished(error.status)
             return
         try:
-            want = recipe.send(answer) if error is None else recipe.throw(error)
-            while isinstance(want, Notify):
-                if self._given_up:
-                    want = recipe.throw(ApiError(errors.CANCELED))
-                elif self._listener.tell(want.reply.SerializeToString()):
-                    want = recipe.send(None)
+            operation = recipe.send(response) if error is None else recipe.throw(error)
+            while isinstance(operation, Notify):
+                if self._is_aborted:
+                    operation = recipe.throw(ApiError(errors.CANCELED))
+                elif self._listener.send_response(operation.reply.SerializeToString()):
+                    operation = recipe.send(None)
                 else:
-                    self._held = True
+                    self._is_paused = True
                     return
         except StopIteration:
-            self._listener.ended(None)
-        except ApiError as ended:
-            self._listener.ended(ended.status)
+            self._listener.on_finished(None)
+        except ApiError as failure:
+            self._listener.on_finished(failure.status)
         else:
-            self._ask(want, is_cleanup=error is not None)
+            self._execute(operation, is_cleanup=error is not None)
         finally:
             del error  # its traceback refers to this frame, and cycles are not collected here
 
-    def _ask(self, want: Any, is_cleanup: bool) -> None:
-        if not isinstance(want, NextEvent):
-            path, self._reply = REQUESTS[type(want)]
+    def _execute(self, operation: Any, is_cleanup: bool) -> None:
+        if not isinstance(operation, NextEvent):
+            path, self._reply_type = REQUESTS[type(operation)]
             caller = self._caller
-            if is_cleanup and self._locks.member.calls.with_users:
+            if is_cleanup and self._locks.member.calls.auth_enabled:
                 # The caller's token or permission may be what failed, and a key left behind would hold the lock.
                 caller = caller._replace(user=INTERNAL_USER)
-            self._locks.handlers[path](self, 0, caller, want.SerializeToString())
-        elif self._given_up:
-            self._next(None, ApiError(errors.CANCELED))
+            self._locks.handlers[path](self, 0, caller, operation.SerializeToString())
+        elif self._is_aborted:
+            self._advance(None, ApiError(errors.CANCELED))
         else:
             self._wait = EventWait(self)
-            self._wait.begin(self._locks.watches, self._caller, want)
+            self._wait.start(self._locks.watches, self._caller, operation)
 
 
 class EventWait:
@@ -180,13 +188,13 @@ class EventWait:
         self._run: RecipeRun | None = run
         self._stream: WatchStream | None = None
 
-    def begin(self, watches: WatchService, caller: Caller, want: NextEvent) -> None:
+    def start(self, watches: WatchService, caller: Caller, operation: NextEvent) -> None:
         """Creates the watches."""
-        stream = self._stream = watches.begin(self, caller)
-        for create in want.watches:
+        stream = self._stream = watches.open_admitted(self, caller)
+        for create in operation.watches:
             stream.on_message(WatchRequest(create_request=create).SerializeToString())
 
-    def leave(self) -> None:
+    def cancel(self) -> None:
         """Cancels the watches; no more callbacks follow."""
         stream, self._stream, self._run = self._stream, None, None
         if stream is not None:
@@ -198,7 +206,7 @@ class EventWait:
         reply = WatchResponse.FromString(message)
         if run is None or not (reply.events or reply.canceled):
             return
-        self.leave()
+        self.cancel()
         if reply.events:
             event = reply.events[0]
             reply.header.revision = event.kv.mod_revision
@@ -214,7 +222,7 @@ class EventWait:
         """The member closed the stream."""
         run, self._run, self._stream = self._run, None, None
         if run is not None:
-            run.on_lost(Status(code, text))
+            run.on_watch_closed(Status(code, text))
 
     def pause_reading(self) -> None:
         """There is nothing more to read."""
@@ -224,7 +232,7 @@ class EventWait:
 
 
 class UnaryResponder:
-    """The RecipeCaller of a unary call."""
+    """The RecipeListener of a unary call."""
 
     __slots__ = ("_sink", "_token")
 
@@ -232,97 +240,94 @@ class UnaryResponder:
         self._sink = sink
         self._token = token
 
-    def tell(self, message: bytes) -> bool:
-        """See RecipeCaller."""
+    def send_response(self, message: bytes) -> bool:
         self._sink.reply(self._token, message)
         return True
 
-    def ended(self, status: Status | None) -> None:
-        """See RecipeCaller. An abandoned call gets no response."""
+    def on_finished(self, status: Status | None) -> None:
+        """See RecipeListener. An abandoned call gets no response."""
         if status is not None:
             self._sink.fail(self._token, *status)
 
 
-class Observation:
+class ObserveStream:
     """The stream handler of one Observe call."""
 
     def __init__(self, locks: LockService, stream: ReplyStream, caller: Caller) -> None:
         self._locks = locks
         self._stream = stream
         self._caller = caller
-        self._asked = False
+        self._has_request = False
         self._run: RecipeRun | None = None
-        self._over = False
+        self._closed = False
         locks.member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
         """Handles the request; the transport rejects a second one."""
-        if self._over or self._asked:
+        if self._closed or self._has_request:
             return
         try:
             request = LeaderRequest.FromString(message)
         except DecodeError as error:
-            self.ended(unmarshal_error(error))
+            self.on_finished(unmarshal_error(error))
             return
-        self._asked = True
-        identify(self._locks.member, self._caller, lambda user: self._begin(user, request.name))
+        self._has_request = True
+        resolve_user(self._locks.member, self._caller, lambda user: self._begin(user, request.name))
 
     def _begin(self, user: bytes, name: bytes) -> None:
-        if not self._over:
+        if not self._closed:
             self._run = RecipeRun(self._locks, self._caller._replace(user=user), protocol.observe(name), self)
-            self._run.begin()
+            self._run.start()
 
     def on_half_close(self) -> None:
         """The client has sent its request."""
-        if not self._asked:
-            self.ended(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
+        if not self._has_request:
+            self.on_finished(Status(Code.INTERNAL, "cardinality violation: expected one request message"))
 
     def on_cancel(self, _reason: object) -> None:
         """The client cancelled the stream or disconnected."""
-        self._leave(errors.CANCELED)
+        self._release(errors.CANCELED)
 
     def on_writable(self) -> None:
         """The stream is writable again."""
         if self._run is not None:
-            self._run.go_on()
+            self._run.resume()
 
     def stop(self, status: Status) -> None:
-        """See Stoppable."""
-        self.ended(status)
+        self.on_finished(status)
 
-    def tell(self, message: bytes) -> bool:
-        """See RecipeCaller."""
+    def send_response(self, message: bytes) -> bool:
         self._stream.send(message)
         return self._stream.writable
 
-    def ended(self, status: Status | None) -> None:
-        """See RecipeCaller. Observe finishes only with an error."""
+    def on_finished(self, status: Status | None) -> None:
+        """See RecipeListener. Observe finishes only with an error."""
         assert status is not None
-        if not self._over:
-            self._leave(status)
+        if not self._closed:
+            self._release(status)
             self._stream.end(*status)
 
-    def _leave(self, status: Status) -> None:
-        self._over = True
+    def _release(self, status: Status) -> None:
+        self._closed = True
         self._locks.member.streams.pop(self, None)
         run, self._run = self._run, None
         if run is not None:
-            run.give_up(status)
+            run.abort(status)
 
 
 class LockService:
-    """The Lock and Election services. `random_id` returns 63 random bits for a lease ID."""
+    """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
-    def __init__(self, member: Member, watches: WatchService, random_id: Callable[[], int]) -> None:
+    def __init__(self, member: Member, watches: WatchService, random_lease_id: Callable[[], int]) -> None:
         self.member = member
         self.watches = watches
-        self.handlers: dict[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_id)}
+        self.handlers: dict[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
 
-    def unary(self) -> dict[str, GuardedHandler]:
+    def unary_handlers(self) -> dict[str, UnaryHandler]:
         """The unary methods by path."""
-        return {path: guarded(self.member, self._serve(*recipe)) for path, recipe in RECIPES.items()}
+        return {path: with_admission(self.member, self._recipe_handler(*recipe)) for path, recipe in RECIPES.items()}
 
-    def _serve(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
+    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(sink: Any, token: int, caller: Caller, message: bytes) -> None:
             try:
                 request = request_type.FromString(message)
@@ -330,12 +335,12 @@ class LockService:
                 sink.fail(token, *unmarshal_error(error))
                 return
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(sink, token))
-            sink.when_gone(token, run.give_up)
-            run.begin()
+            sink.on_abandon(token, run.abort)
+            run.start()
 
         return handle
 
-    def observe(self, stream: Any, head: AnyHead) -> Observation | None:
+    def observe(self, stream: Any, head: CallHeaders) -> ObserveStream | None:
         """Opens a /v3electionpb.Election/Observe stream."""
-        caller = admitted(self.member, stream, head)
-        return None if caller is None else Observation(self, stream, caller)
+        caller = admit_stream(self.member, stream, head)
+        return None if caller is None else ObserveStream(self, stream, caller)

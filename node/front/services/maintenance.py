@@ -17,7 +17,7 @@ from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.methods import STATUS
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import Caller, GuardedHandler, Handler, Member, guarded, if_allowed
+from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import INTERNAL_USER, LINEARIZABLE, Op
@@ -46,11 +46,11 @@ VERSION: Final = re.compile(
 """A semantic version; the patch number and what follows it are optional."""
 
 
-def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, GuardedHandler]:
+def unary_handlers(member: Member, states: StateQueries, *, in_keyspace: bool = False) -> dict[str, UnaryHandler]:
     """The unary methods of etcdserverpb.Maintenance by path."""
     calls = member.calls
 
-    def read(message_type: Any, op: Op) -> Handler:
+    def read_handler(message_type: Any, op: Op) -> Handler:
         def handle(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
             status = parse_error(message_type, message)
             if status is None:
@@ -71,9 +71,9 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
         elif in_keyspace and request.action != AlarmRequest.GET and request.alarm == AlarmType.CORRUPT:
             sink.fail(token, *errors.NOT_IN_KEYSPACE)
         elif in_keyspace and request.action == AlarmRequest.DEACTIVATE:
-            done = partial(disarm_below_quota, sink, token, caller, message)
-            describe = partial(calls.read, CallbackSink(done), 0, Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
-            if_allowed(member, caller, Op.IS_ROOT, sink, token, describe)
+            on_done = partial(disarm_below_quota, sink, token, caller, message)
+            describe = partial(calls.read, CallbackSink(on_done), 0, Op.DESCRIBE, b"", LINEARIZABLE, INTERNAL_USER)
+            authorize_unary(member, caller, Op.IS_ROOT, sink, token, describe)
         else:
             calls.propose(sink, token, Op.ALARM, message, caller.user)
 
@@ -87,21 +87,21 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
             calls.propose(sink, token, Op.ALARM, message, caller.user)
 
     def status(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
-        refused = parse_error(StatusRequest, message)
-        if refused is not None:
-            sink.fail(token, *refused)
+        rejection = parse_error(StatusRequest, message)
+        if rejection is not None:
+            sink.fail(token, *rejection)
             return
-        began_s = calls.now()
+        started = calls.now()
 
-        def done(answers: States) -> None:
-            calls.slow_calls.ended(sink, STATUS, calls.now() - began_s)
-            if Process.RAFT not in answers or Process.APPLY not in answers:
+        def on_done(reports: States) -> None:
+            calls.slow_calls.on_call_finished(sink, STATUS, calls.now() - started)
+            if Process.RAFT not in reports or Process.APPLY not in reports:
                 sink.fail(token, *errors.TIMEOUT)
                 return
-            response = status_response(answers[Process.RAFT], answers[Process.APPLY])
+            response = status_response(reports[Process.RAFT], reports[Process.APPLY])
             if in_keyspace:
                 calls.read(
-                    CallbackSink(partial(_keyspace_status, sink, token, response)),
+                    CallbackSink(partial(_respond_with_keyspace_status, sink, token, response)),
                     0,
                     Op.DESCRIBE,
                     b"",
@@ -111,29 +111,29 @@ def unary(member: Member, states: StateQueries, *, in_keyspace: bool = False) ->
             else:
                 sink.reply(token, response)
 
-        ask = partial(states.query, {Process.RAFT, Process.APPLY}, done)
-        if_allowed(member, caller, Op.IS_USER, sink, token, ask)
+        query_states = partial(states.query, {Process.RAFT, Process.APPLY}, on_done)
+        authorize_unary(member, caller, Op.IS_USER, sink, token, query_states)
 
     def move_leader(sink: Sink, token: int, caller: Caller, message: bytes) -> None:
         status = parse_error(MoveLeaderRequest, message)
         if status is None:
-            move = partial(calls.change, sink, token, Op.MOVE_LEADER, message)
-            if_allowed(member, caller, Op.IS_ROOT, sink, token, move)
+            move = partial(calls.send_change, sink, token, Op.MOVE_LEADER, message)
+            authorize_unary(member, caller, Op.IS_ROOT, sink, token, move)
         else:
             sink.fail(token, *status)
 
     methods = {
         "Alarm": alarm,
         "Status": status,
-        "Hash": read(HashRequest, Op.HASH),
-        "HashKV": read(HashKVRequest, Op.HASH_KV),
-        "Defragment": read(DefragmentRequest, Op.DEFRAGMENT),
+        "Hash": read_handler(HashRequest, Op.HASH),
+        "HashKV": read_handler(HashKVRequest, Op.HASH_KV),
+        "Defragment": read_handler(DefragmentRequest, Op.DEFRAGMENT),
         "MoveLeader": move_leader,
         "Downgrade": downgrade_handler(member),
     }
-    guards = {name: guarded(member, handler) for name, handler in methods.items()}
-    guards["Status"] = guarded(member, status, learner_serves=lambda _message: True)
-    return {f"/etcdserverpb.Maintenance/{name}": handler for name, handler in guards.items()}
+    wrapped = {name: with_admission(member, handler) for name, handler in methods.items()}
+    wrapped["Status"] = with_admission(member, status, learner_serves=lambda _message: True)
+    return {f"/etcdserverpb.Maintenance/{name}": handler for name, handler in wrapped.items()}
 
 
 def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
@@ -165,23 +165,23 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     return response.SerializeToString()
 
 
-def _keyspace_status(sink: Sink, token: int, of_member: bytes, described: bytes | Status) -> None:
+def _respond_with_keyspace_status(sink: Sink, token: int, member_status: bytes, description: bytes | Status) -> None:
     """Responds with a named keyspace's own revision, sizes and alarms."""
-    if isinstance(described, Status):
-        sink.fail(token, *described)
+    if isinstance(description, Status):
+        sink.fail(token, *description)
         return
-    response, keyspace = StatusResponse.FromString(of_member), Description.FromString(described)
+    response, keyspace = StatusResponse.FromString(member_status), Description.FromString(description)
     response.header.revision = keyspace.header.revision
     response.dbSize = response.dbSizeInUse = max(1, keyspace.used_bytes)  # etcdctl divides by it
     response.dbSizeQuota = keyspace.quota_bytes or -1
     response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
     response.errors.extend(
-        text_format.MessageToString(one, as_one_line=True).replace(": ", ":") for one in keyspace.alarms
+        text_format.MessageToString(alarm, as_one_line=True).replace(": ", ":") for alarm in keyspace.alarms
     )
     sink.reply(token, response.SerializeToString())
 
 
-def read_target(version: str) -> str | None:
+def parse_target_version(version: str) -> str | None:
     """Normalizes a version to MAJOR.MINOR.0; None if it is invalid."""
     match = VERSION.fullmatch(version)
     return f"{match[1].lstrip('0') or 0}.{match[2].lstrip('0') or 0}.0" if match else None
@@ -202,7 +202,7 @@ def downgrade_handler(member: Member) -> Handler:
         if request.action not in (DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE):
             sink.fail(token, *UNKNOWN_METHOD)
             return
-        target = read_target(request.version)
+        target = parse_target_version(request.version)
         if target is None:
             sink.fail(token, *errors.WRONG_DOWNGRADE_VERSION_FORMAT)
             return

@@ -10,14 +10,16 @@ from kvorum import errors, methods
 from kvorum.errors import Status
 from kvorum.node.front.auth.tokens import CallbackSink
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import Caller, GuardedHandler, Member, guarded, too_large
+from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services.kv import parse_error
 from kvorum.node.links.requests import LINEARIZABLE, Op
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, DescribeRequest, ListRequest, ReplicateRequest
 from kvorum.pb.rpc_pb2 import HashKVRequest
 
 
-def unary(member: Member, replace: Callable[[Sink, int, bytes], None] | None = None) -> dict[str, GuardedHandler]:
+def unary_handlers(
+    member: Member, replace: Callable[[Sink, int, bytes], None] | None = None
+) -> dict[str, UnaryHandler]:
     """The unary methods of kvorum.Operator by path. In a named keyspace, `replace` proposes a REPLACE."""
     calls = member.calls
 
@@ -39,12 +41,12 @@ def unary(member: Member, replace: Callable[[Sink, int, bytes], None] | None = N
 
         if (status := parse_error(message_type, message)) is not None:
             sink.fail(token, *status)
-        elif too_large(member.limits, message):
+        elif is_too_large(member.limits, message):
             sink.fail(token, *errors.REQUEST_TOO_LARGE)
         elif op < Op.RANGE:
             propose(op, sink, token, caller, message)
         elif op == Op.DESCRIBE and DescribeRequest.FromString(message).leases:
-            calls.leader_reads.ask(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
+            calls.leader_reads.query(CallbackSink(read), 0, Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
             read()
 
@@ -56,4 +58,4 @@ def unary(member: Member, replace: Callable[[Sink, int, bytes], None] | None = N
         methods.OPERATOR_LIST: (ListRequest, Op.KEYSPACE_LIST),
         methods.OPERATOR_CREATE: (CreateRequest, Op.KEYSPACE_CREATE),
     }
-    return {path: guarded(member, partial(handle, *row)) for path, row in table.items()}
+    return {path: with_admission(member, partial(handle, *row)) for path, row in table.items()}

@@ -17,7 +17,15 @@ from google.protobuf.message import DecodeError
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code, Status, unmarshal_error
 from kvorum.node.backup.checksum import CHECKSUM_BYTES
-from kvorum.node.front.member import AnyHead, Caller, Member, admit, identified, identify, permit
+from kvorum.node.front.member import (
+    Caller,
+    CallHeaders,
+    Member,
+    authorize,
+    check_metadata,
+    resolve_user,
+    with_credentials,
+)
 from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
@@ -26,7 +34,7 @@ from kvorum.runtime.side_thread import RunInThread
 MAX_SNAPSHOTS: Final = 16
 """Limit on concurrent snapshots; each can pin a copy of the store on disk for as long as its client likes."""
 
-RESERVED: Final = 4
+RESERVED_SLOTS: Final = 4
 MAX_PER_KEYSPACE: Final = 2
 """So that tenants cannot block the cluster's backups or a move, nor one tenant the others'."""
 
@@ -35,59 +43,59 @@ PIECE_BYTES: Final = 8 * BLOB_BYTES
 """Size of each read, done in a thread."""
 
 
-def close_in_thread(file: int) -> None:
+def close_in_thread(fd: int) -> None:
     """Closes an unlinked file in a separate thread. The last close frees it and waits for writeback, up to 0.5 s per
     GiB, which must not block other calls or background work."""
-    Thread(target=os.close, args=(file,), name="free", daemon=True).start()
+    Thread(target=os.close, args=(fd,), name="free", daemon=True).start()
 
 
-class Snapshots:
-    """This front's Snapshot calls in progress. `ask` sends apply a BACKUP_ASK payload."""
+class SnapshotService:
+    """This front's Snapshot calls in progress. `send_request` sends apply a BACKUP_REQUEST payload."""
 
     def __init__(
         self,
         member: Member,
-        ask: Callable[[bytes], None],
+        send_request: Callable[[bytes], None],
         run_in_thread: RunInThread,
-        free: Callable[[int], None] = close_in_thread,
+        close_file: Callable[[int], None] = close_in_thread,
     ) -> None:
         self.member = member
         self.run_in_thread = run_in_thread
-        self.free = free
+        self.close_file = close_file
         self.in_flight = 0
-        self._ask = ask
-        self._asked = 0
+        self._send_request = send_request
+        self._last_request_id = 0
         self._waiting: dict[int, SnapshotCall] = {}
 
     def open(
-        self, stream: Any, head: AnyHead, member: Member | None = None, keyspace_id: int = 0
+        self, stream: Any, head: CallHeaders, member: Member | None = None, keyspace_id: int = 0
     ) -> SnapshotCall | None:
         """Opens a call, by default for the whole cluster; a learner serves it, too (M25)."""
         member = member or self.member
-        caller = admit(member, head, "stream")
+        caller = check_metadata(member, head, "stream")
         if not isinstance(caller, Caller):
             stream.end(*caller)
             return None
-        call = SnapshotCall(self, stream, identified(caller, head, stream), member, keyspace_id)
+        call = SnapshotCall(self, stream, with_credentials(caller, head, stream), member, keyspace_id)
         member.streams[call] = None
         if caller.needs_leader:
             member.leader_streams[call] = None
         return call
 
-    def ask(self, call: SnapshotCall) -> None:
-        """Requests a file. The call's `begin` or `fail` follows, even if the call has closed by then."""
+    def request_file(self, call: SnapshotCall) -> None:
+        """Requests a file. The call's `start_streaming` or `fail` follows, even if the call has closed by then."""
         self.in_flight += 1
-        self._asked += 1
-        self._waiting[self._asked] = call
-        self._ask(BACKUP_REQUEST.pack(self._asked, call.keyspace_id))
+        self._last_request_id += 1
+        self._waiting[self._last_request_id] = call
+        self._send_request(BACKUP_REQUEST.pack(self._last_request_id, call.keyspace_id))
 
-    def on_answer(self, data: bytes, at: int) -> None:
+    def on_backup_result(self, data: bytes, offset: int) -> None:
         """The payload of a BACKUP frame begins at `data[at]`."""
-        number, is_made = BACKUP.unpack_from(data, at)
-        text = data[at + BACKUP.size :].decode()
-        call = self._waiting.pop(number)
-        if is_made:
-            call.begin(text)
+        request_id, succeeded = BACKUP.unpack_from(data, offset)
+        text = data[offset + BACKUP.size :].decode()
+        call = self._waiting.pop(request_id)
+        if succeeded:
+            call.start_streaming(text)
         else:
             call.fail(text)
 
@@ -95,131 +103,139 @@ class Snapshots:
 class SnapshotCall:
     """One Snapshot stream: a single request, then the file in chunks, then its checksum in a separate message."""
 
-    def __init__(self, service: Snapshots, stream: Any, caller: Caller, member: Member, keyspace_id: int) -> None:
+    def __init__(self, service: SnapshotService, stream: Any, caller: Caller, member: Member, keyspace_id: int) -> None:
         self._member = member
         self.keyspace_id = keyspace_id
         self._service = service
         self._caller = caller
         self._stream = stream
-        self._asked = False
-        self._ended = False
-        self._file: int | None = None
-        self._at = 0
+        self._has_request = False
+        self._closed = False
+        self._fd: int | None = None
+        self._offset = 0
         self._size = 0
         self._reading = False
 
     def on_message(self, message: bytes) -> None:
-        if self._asked or self._ended:
+        if self._has_request or self._closed:
             return  # the transport rejects a second request message
         try:
             SnapshotRequest.FromString(message)
         except DecodeError as error:
-            self._end(*unmarshal_error(error))
+            self._close_stream(*unmarshal_error(error))
             return
-        self._asked = True
-        identify(self._member, self._caller, self._on_user)
+        self._has_request = True
+        resolve_user(self._member, self._caller, self._on_user)
 
     def _on_user(self, user: bytes) -> None:
-        permit(self._member, user, Op.IS_ROOT, b"", lambda: self._ask(is_operator=user == INTERNAL_USER), self._end)
+        authorize(
+            self._member,
+            user,
+            Op.IS_ROOT,
+            b"",
+            lambda: self._request_file(is_operator=user == INTERNAL_USER),
+            self._close_stream,
+        )
 
-    def _ask(self, *, is_operator: bool) -> None:
-        if self._ended:
+    def _request_file(self, *, is_operator: bool) -> None:
+        if self._closed:
             return
-        own = sum(isinstance(stream, SnapshotCall) for stream in self._member.streams) if self.keyspace_id else 0
-        reserved = 0 if not own else RESERVED // 2 if is_operator else RESERVED
-        if self._service.in_flight >= MAX_SNAPSHOTS - reserved or own > MAX_PER_KEYSPACE:
-            self._end(*errors.REQUEST_TOO_MANY_REQUESTS)
+        keyspace_snapshots = (
+            sum(isinstance(stream, SnapshotCall) for stream in self._member.streams) if self.keyspace_id else 0
+        )
+        reserved = 0 if not keyspace_snapshots else RESERVED_SLOTS // 2 if is_operator else RESERVED_SLOTS
+        if self._service.in_flight >= MAX_SNAPSHOTS - reserved or keyspace_snapshots > MAX_PER_KEYSPACE:
+            self._close_stream(*errors.REQUEST_TOO_MANY_REQUESTS)
         else:
-            self._service.ask(self)
+            self._service.request_file(self)
 
     def on_half_close(self) -> None:
-        if not self._asked:
-            self._end(Code.INTERNAL, "cardinality violation: expected one request message")
+        if not self._has_request:
+            self._close_stream(Code.INTERNAL, "cardinality violation: expected one request message")
 
     def on_cancel(self, _reason: object) -> None:
-        self._forget()
+        self._release()
 
     def on_writable(self) -> None:
-        self._go_on()
+        self._read_next()
 
     def stop(self, status: Status) -> None:
-        """See Stoppable."""
-        self._end(*status)
+        self._close_stream(*status)
 
-    def begin(self, path: str) -> None:
+    def start_streaming(self, path: str) -> None:
         """Takes ownership of the file and starts streaming."""
         try:
-            self._file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:  # too many files are open
             self.fail(f"cannot read the snapshot: {error}")
             return
         finally:
             Path(path).unlink()
-        self._size = os.fstat(self._file).st_size
-        if self._ended:
-            self._close()
+        self._size = os.fstat(self._fd).st_size
+        if self._closed:
+            self._close_file()
         else:
-            self._go_on()
+            self._read_next()
 
     def fail(self, text: str) -> None:
         """The file could not be created."""
         self._service.in_flight -= 1
-        self._end(Code.UNKNOWN, text)
+        self._close_stream(Code.UNKNOWN, text)
 
-    def _go_on(self) -> None:
-        if self._file is not None and not self._reading and not self._ended and self._stream.writable:
+    def _read_next(self) -> None:
+        if self._fd is not None and not self._reading and not self._closed and self._stream.writable:
             self._reading = True
-            self._service.run_in_thread(partial(_read, self._file, self._at, self._size), self._on_read)
+            self._service.run_in_thread(partial(_read_chunks, self._fd, self._offset, self._size), self._on_read)
 
     def _on_read(self, messages: list[bytes] | OSError) -> None:
         self._reading = False
-        if self._ended:
-            self._close()
+        if self._closed:
+            self._close_file()
         elif isinstance(messages, OSError):
-            self._end(Code.UNKNOWN, f"cannot read the snapshot: {messages}")
+            self._close_stream(Code.UNKNOWN, f"cannot read the snapshot: {messages}")
         else:
             for message in messages:
                 self._stream.send(message)
-            self._at += PIECE_BYTES
-            if self._at >= self._size - CHECKSUM_BYTES:
-                self._end(Code.OK, "")
+            self._offset += PIECE_BYTES
+            if self._offset >= self._size - CHECKSUM_BYTES:
+                self._close_stream(Code.OK, "")
             else:
-                self._go_on()
+                self._read_next()
 
-    def _end(self, code: int, text: str) -> None:
-        if not self._ended:
-            self._forget()
+    def _close_stream(self, code: int, text: str) -> None:
+        if not self._closed:
+            self._release()
             self._stream.end(code, text)
 
-    def _forget(self) -> None:
+    def _release(self) -> None:
         """Releases the call; nothing more is sent."""
-        self._ended = True
+        self._closed = True
         self._member.streams.pop(self, None)
         self._member.leader_streams.pop(self, None)
         if not self._reading:
-            self._close()
+            self._close_file()
 
-    def _close(self) -> None:
-        if self._file is not None:
-            self._service.free(self._file)
-            self._file = None
+    def _close_file(self) -> None:
+        if self._fd is not None:
+            self._service.close_file(self._fd)
+            self._fd = None
             self._service.in_flight -= 1
 
 
-def _read(file: int, at: int, size: int) -> list[bytes] | OSError:
-    """The messages of the piece that begins at `at`; after the last of the data comes the checksum."""
+def _read_chunks(fd: int, offset: int, size: int) -> list[bytes] | OSError:
+    """The messages of the piece that begins at `offset`; after the last of the data comes the checksum."""
     data_bytes = size - CHECKSUM_BYTES
     messages = []
     try:
-        for start in range(at, min(at + PIECE_BYTES, data_bytes), BLOB_BYTES):
+        for start in range(offset, min(offset + PIECE_BYTES, data_bytes), BLOB_BYTES):
             end = min(start + BLOB_BYTES, data_bytes)
-            messages.append(_message(os.pread(file, end - start, start), data_bytes - end))
-        if at + PIECE_BYTES >= data_bytes:
-            messages.append(_message(os.pread(file, CHECKSUM_BYTES, data_bytes), 0))
+            messages.append(_encode_chunk(os.pread(fd, end - start, start), data_bytes - end))
+        if offset + PIECE_BYTES >= data_bytes:
+            messages.append(_encode_chunk(os.pread(fd, CHECKSUM_BYTES, data_bytes), 0))
     except OSError as error:
         return error
     return messages
 
 
-def _message(blob: bytes, remaining_bytes: int) -> bytes:
+def _encode_chunk(blob: bytes, remaining_bytes: int) -> bytes:
     return SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=API_VERSION).SerializeToString()

@@ -25,29 +25,29 @@ from kvorum.pb.rpc_pb2 import (
 Attributes = dict[str, str | int | bool]
 
 
-class Detail(NamedTuple):
+class SpanDetail(NamedTuple):
     """A span's name, and how it gets its attributes."""
 
     name: str
     kind: type[Message]
-    say: Callable[[Any], Attributes]
+    extract_attributes: Callable[[Any], Attributes]
 
     def attributes(self, message: bytes) -> Attributes | None:
         """The attributes of a serialized request; None if it is malformed."""
         try:
-            return self.say(self.kind.FromString(message))
+            return self.extract_attributes(self.kind.FromString(message))
         except DecodeError:
             return None
 
 
-def _key(key: bytes) -> str:
+def _key_text(key: bytes) -> str:
     return key[:MAX_KEY_BYTES].decode("utf-8", "replace")
 
 
-def _range(request: RangeRequest) -> Attributes:
+def _range_attributes(request: RangeRequest) -> Attributes:
     return {
-        "range_begin": _key(request.key),
-        "range_end": _key(request.range_end),
+        "range_begin": _key_text(request.key),
+        "range_end": _key_text(request.range_end),
         "rev": request.revision,
         "limit": request.limit,
         "count_only": request.count_only,
@@ -55,18 +55,18 @@ def _range(request: RangeRequest) -> Attributes:
     }
 
 
-def _put(request: PutRequest) -> Attributes:
-    return {"key": _key(request.key)}
+def _put_attributes(request: PutRequest) -> Attributes:
+    return {"key": _key_text(request.key)}
 
 
-def _delete_range(request: DeleteRangeRequest) -> Attributes:
-    return {"range_begin": _key(request.key), "range_end": _key(request.range_end)}
+def _delete_range_attributes(request: DeleteRangeRequest) -> Attributes:
+    return {"range_begin": _key_text(request.key), "range_end": _key_text(request.range_end)}
 
 
-def _txn(request: TxnRequest) -> Attributes:
+def _txn_attributes(request: TxnRequest) -> Attributes:
     return {
-        "compare_first_key": _key(next((one.key for one in request.compare if one.key), b"")),
-        "success_first_key": _key(next(filter(None, map(_op_key, request.success)), b"")),
+        "compare_first_key": _key_text(next((item.key for item in request.compare if item.key), b"")),
+        "success_first_key": _key_text(next(filter(None, map(_op_key, request.success)), b"")),
         "success_first_type": next(filter(None, map(_op_type, request.success)), ""),
         "success_first_lease": _first_lease(request.success),
         "compare_len": len(request.compare),
@@ -94,26 +94,25 @@ def _op_key(operation: RequestOp) -> bytes:
 
 def _first_lease(operations: Iterable[RequestOp]) -> int:
     """The lease of the first put; -1 if there is no put."""
-    return next((one.request_put.lease for one in operations if one.HasField("request_put")), -1)
+    return next((item.request_put.lease for item in operations if item.HasField("request_put")), -1)
 
 
-def _compact(request: CompactionRequest) -> Attributes:
+def _compact_attributes(request: CompactionRequest) -> Attributes:
     return {"is_physical": request.physical, "rev": request.revision}
 
 
-def _lease_grant(request: LeaseGrantRequest) -> Attributes:
+def _lease_grant_attributes(request: LeaseGrantRequest) -> Attributes:
     return {"id": request.ID, "ttl": request.TTL}
 
 
-def _lease_revoke(request: LeaseRevokeRequest) -> Attributes:
+def _lease_revoke_attributes(request: LeaseRevokeRequest) -> Attributes:
     return {"id": request.ID}
 
 
 def watch_attributes(request: WatchCreateRequest) -> Attributes:
-    """The attributes of one watch."""
     return {
-        "key": _key(request.key),
-        "range_end": _key(request.range_end),
+        "key": _key_text(request.key),
+        "range_end": _key_text(request.range_end),
         "start_rev": request.start_revision,
         "prev_kv": request.prev_kv,
         "fragment": request.fragment,
@@ -121,13 +120,13 @@ def watch_attributes(request: WatchCreateRequest) -> Attributes:
     }
 
 
-DETAILS: Final[Mapping[str, Detail]] = {
-    methods.RANGE: Detail("range", RangeRequest, _range),
-    methods.PUT: Detail("put", PutRequest, _put),
-    methods.DELETE_RANGE: Detail("delete_range", DeleteRangeRequest, _delete_range),
-    methods.TXN: Detail("txn", TxnRequest, _txn),
-    methods.COMPACT: Detail("compact", CompactionRequest, _compact),
-    methods.LEASE_GRANT: Detail("lease_grant", LeaseGrantRequest, _lease_grant),
-    methods.LEASE_REVOKE: Detail("lease_revoke", LeaseRevokeRequest, _lease_revoke),
+DETAILS: Final[Mapping[str, SpanDetail]] = {
+    methods.RANGE: SpanDetail("range", RangeRequest, _range_attributes),
+    methods.PUT: SpanDetail("put", PutRequest, _put_attributes),
+    methods.DELETE_RANGE: SpanDetail("delete_range", DeleteRangeRequest, _delete_range_attributes),
+    methods.TXN: SpanDetail("txn", TxnRequest, _txn_attributes),
+    methods.COMPACT: SpanDetail("compact", CompactionRequest, _compact_attributes),
+    methods.LEASE_GRANT: SpanDetail("lease_grant", LeaseGrantRequest, _lease_grant_attributes),
+    methods.LEASE_REVOKE: SpanDetail("lease_revoke", LeaseRevokeRequest, _lease_revoke_attributes),
 }
 """By the method's path."""

@@ -29,7 +29,7 @@ from kvorum import methods
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
 from kvorum.node.front.dispatch.calls import Sink
-from kvorum.node.front.member import AnyHead, GuardedHandler
+from kvorum.node.front.member import CallHeaders, UnaryHandler
 from kvorum.node.front.tracing.details import DETAILS, Attributes
 from kvorum.node.front.tracing.watches import WatchSpans
 from kvorum.telemetry.log import Logger
@@ -42,7 +42,7 @@ PER_MILLION: Final = 1_000_000
 FLUSH_TIMEOUT_S: Final = 1.0
 """How long shutdown waits to export the remaining spans."""
 
-FAULTS: Final = frozenset(
+SERVER_ERROR_CODES: Final = frozenset(
     (
         *(Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.UNIMPLEMENTED),
         *(Code.INTERNAL, Code.UNAVAILABLE, Code.DATA_LOSS),
@@ -50,52 +50,54 @@ FAULTS: Final = frozenset(
 )
 """Status codes that indicate a server error. Others are client errors and do not mark the span as failed."""
 
-LOG_AGAIN_S: Final = 60.0
+WARN_INTERVAL_S: Final = 60.0
 """Minimum interval between warnings about failed exports."""
 
 StreamOpener = Callable[[Any, Any], Any]
 
 
-def exporter(settings: Tracing, log: Logger) -> SpanExporter:
+def new_exporter(settings: Tracing, log: Logger) -> SpanExporter:
     """The span exporter. Its libraries' warnings go to the member's log."""
-    complaints = logging.getLogger("opentelemetry")
-    complaints.propagate = False
-    complaints.handlers = [_Complaints(log)]
+    library_logger = logging.getLogger("opentelemetry")
+    library_logger.propagate = False
+    library_logger.handlers = [_ExportWarningHandler(log)]
     return OTLPSpanExporter(endpoint=settings.address, insecure=not settings.address.startswith("https://"))
 
 
-class _Complaints(logging.Handler):
+class _ExportWarningHandler(logging.Handler):
     def __init__(self, log: Logger) -> None:
         super().__init__(logging.WARNING)
         self._log = log
-        self._said_s = -LOG_AGAIN_S
+        self._last_logged_s = -WARN_INTERVAL_S
 
     def emit(self, record: logging.LogRecord) -> None:
         """See Handler. Rate-limited, because each failed batch produces several records."""
         now_s = time.monotonic()
-        if now_s - self._said_s >= LOG_AGAIN_S:
-            self._said_s = now_s
+        if now_s - self._last_logged_s >= WARN_INTERVAL_S:
+            self._last_logged_s = now_s
             self._log.warn("cannot export traces", error=record.getMessage())
 
 
 class Traces:
-    """The tracer that wraps handlers in spans. `chance` returns a random number from 0 to 1."""
+    """The tracer that wraps handlers in spans. `draw_random` returns a random number from 0 to 1."""
 
-    def __init__(self, settings: Tracing, exporter: SpanExporter, chance: Callable[[], float] = random.random) -> None:
-        about = {"service.name": settings.service_name}
+    def __init__(
+        self, settings: Tracing, exporter: SpanExporter, draw_random: Callable[[], float] = random.random
+    ) -> None:
+        resource_attributes = {"service.name": settings.service_name}
         if settings.instance_id:
-            about["service.instance.id"] = settings.instance_id
+            resource_attributes["service.instance.id"] = settings.instance_id
         self._provider = TracerProvider(
             # Root spans are sampled before they are created; others follow the caller's decision.
             sampler=ParentBased(root=ALWAYS_ON),
-            resource=Resource.create(about),
+            resource=Resource.create(resource_attributes),
             shutdown_on_exit=False,
         )
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("kvorum")
         self._propagator = TraceContextTextMapPropagator()
-        self._share = settings.sampling_rate / PER_MILLION
-        self._chance = chance
+        self._sampling_ratio = settings.sampling_rate / PER_MILLION
+        self._draw_random = draw_random
 
     async def close(self) -> None:
         """Flushes the remaining spans, with a short timeout."""
@@ -111,65 +113,65 @@ class Traces:
         with suppress(TimeoutError):
             await asyncio.wait_for(sent.wait(), FLUSH_TIMEOUT_S)
 
-    def unary(self, handlers: Mapping[str, GuardedHandler]) -> dict[str, GuardedHandler]:
+    def wrap_unary(self, handlers: Mapping[str, UnaryHandler]) -> dict[str, UnaryHandler]:
         """Wraps unary handlers in spans."""
-        return {path: self._unary(path, handler) for path, handler in handlers.items()}
+        return {path: self._trace_unary(path, handler) for path, handler in handlers.items()}
 
-    def streams(self, openers: Mapping[str, StreamOpener]) -> dict[str, StreamOpener]:
+    def wrap_streams(self, openers: Mapping[str, StreamOpener]) -> dict[str, StreamOpener]:
         """Wraps streams in spans that last as long as the stream."""
-        return {path: self._stream(path, opener) for path, opener in openers.items()}
+        return {path: self._trace_stream(path, opener) for path, opener in openers.items()}
 
-    def _unary(self, path: str, handler: GuardedHandler) -> GuardedHandler:
+    def _trace_unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         detail = DETAILS.get(path)
 
-        def handle(sink: Sink, token: int, head: AnyHead, message: bytes) -> None:
-            call = self._begin(path, head, sink)
+        def handle(sink: Sink, token: int, head: CallHeaders, message: bytes) -> None:
+            call = self._start_call_span(path, head, sink)
             if call is None:
                 handler(sink, token, head, message)
                 return
             attributes = detail.attributes(message) if detail is not None else None
-            inner = None
+            child_span = None
             if detail is not None and attributes is not None:  # otherwise the handler reports the parse error
-                inner = self._inner(call, detail.name, attributes)
+                child_span = self._start_child_span(call, detail.name, attributes)
 
-            def ended(code: int, text: str) -> None:
-                if inner is not None:
-                    inner.end()
-                end(call, code, text)
+            def on_finished(code: int, text: str) -> None:
+                if child_span is not None:
+                    child_span.end()
+                end_call_span(call, code, text)
 
-            handler(ObservedSink(sink, ended), token, head, message)
+            handler(ObservedSink(sink, on_finished), token, head, message)
 
         return handle
 
-    def _stream(self, path: str, opener: StreamOpener) -> StreamOpener:
-        def open_(stream: Any, head: AnyHead) -> StreamHandler | None:
-            call = self._begin(path, head, getattr(stream, "connection", None))
+    def _trace_stream(self, path: str, opener: StreamOpener) -> StreamOpener:
+        def open_(stream: Any, head: CallHeaders) -> StreamHandler | None:
+            call = self._start_call_span(path, head, getattr(stream, "connection", None))
             if call is None:
                 return opener(stream, head)  # type: ignore[no-any-return]
             if path != methods.WATCH:
-                observed = ObservedStream(stream, partial(end, call))
+                observed = ObservedStream(stream, partial(end_call_span, call))
                 handler = opener(observed, head)
                 return None if handler is None else ObservedHandler(handler, observed)
-            watches = WatchSpans(partial(self._inner, call, "watch"))
+            watches = WatchSpans(partial(self._start_child_span, call, "watch"))
 
-            def ended(code: int, text: str) -> None:
+            def on_finished(code: int, text: str) -> None:
                 watches.close()
-                end(call, code, text)
+                end_call_span(call, code, text)
 
-            observed = ObservedStream(stream, ended, watches.on_reply)
+            observed = ObservedStream(stream, on_finished, watches.on_reply)
             handler = opener(observed, head)
             return None if handler is None else ObservedHandler(handler, observed, watches.on_request)
 
         return open_
 
-    def _begin(self, path: str, head: AnyHead, source: object) -> Span | None:
+    def _start_call_span(self, path: str, head: CallHeaders, source: object) -> Span | None:
         """Starts a call's span; None if it is not sampled."""
         metadata = head.metadata
         parent: Context | None = None
         if "traceparent" in metadata:
             carrier = {name: str(metadata[name][0]) for name in ("traceparent", "tracestate") if name in metadata}
             parent = self._propagator.extract(carrier, Context())
-        if not parent and self._chance() >= self._share:
+        if not parent and self._draw_random() >= self._sampling_ratio:
             return None
         service, _, method = path[1:].partition("/")
         attributes = {"rpc.system": "grpc", "rpc.service": service, "rpc.method": method}
@@ -181,14 +183,13 @@ class Traces:
             span.set_attributes({"network.peer.address": peer[0], "network.peer.port": int(peer[1])})
         return span
 
-    def _inner(self, call: Span, name: str, attributes: Attributes) -> Span:
-        """Starts a child span."""
+    def _start_child_span(self, call: Span, name: str, attributes: Attributes) -> Span:
         return self._tracer.start_span(name, set_span_in_context(call, Context()), attributes=attributes)
 
 
-def end(call: Span, code: int, text: str = "") -> None:
+def end_call_span(call: Span, code: int, text: str = "") -> None:
     """Ends a call's span with its gRPC status."""
     call.set_attribute("rpc.grpc.status_code", int(code))
-    if code in FAULTS:
+    if code in SERVER_ERROR_CODES:
         call.set_status(Status(StatusCode.ERROR, text))
     call.end()

@@ -17,11 +17,11 @@ MAX_SPANS: Final = 1000
 
 
 class WatchSpans:
-    """The watch spans of one stream, driven by its requests and control replies. `begin` starts a span."""
+    """The watch spans of one stream, driven by its requests and control replies. `start_span` starts a span."""
 
-    def __init__(self, begin: Callable[[Attributes], Span]) -> None:
-        self._begin = begin
-        self._asked: deque[Span | None] = deque()
+    def __init__(self, start_span: Callable[[Attributes], Span]) -> None:
+        self._start_span = start_span
+        self._pending_creates: deque[Span | None] = deque()
         """Create responses arrive in request order."""
         self._open: dict[int, Span] = {}
 
@@ -32,15 +32,17 @@ class WatchSpans:
         except DecodeError:
             return
         if request.HasField("create_request"):
-            room = len(self._open) + len(self._asked) < MAX_SPANS
-            self._asked.append(self._begin(watch_attributes(request.create_request)) if room else None)
+            has_capacity = len(self._open) + len(self._pending_creates) < MAX_SPANS
+            self._pending_creates.append(
+                self._start_span(watch_attributes(request.create_request)) if has_capacity else None
+            )
 
     def on_reply(self, message: bytes) -> None:
         """Observes a response without events."""
         reply = WatchResponse.FromString(message)
         span = self._open.pop(reply.watch_id, None)
-        if reply.created and self._asked:
-            span = self._asked.popleft()
+        if reply.created and self._pending_creates:
+            span = self._pending_creates.popleft()
         if span is None:
             return
         if reply.canceled:
@@ -50,8 +52,8 @@ class WatchSpans:
 
     def close(self) -> None:
         """The stream has ended."""
-        for span in (*self._open.values(), *self._asked):
+        for span in (*self._open.values(), *self._pending_creates):
             if span is not None:
                 span.end()
         self._open.clear()
-        self._asked.clear()
+        self._pending_creates.clear()

@@ -29,57 +29,72 @@ class AuthRoutes:
         self._calls = calls
         self._responder = responder
 
-    def as_root(self, http: Request, then: Callable[[], None]) -> None:
-        """Calls `then` if the caller has the role root or v2 authentication is disabled, and otherwise responds."""
+    def require_root(self, http_request: Request, on_allowed: Callable[[], None]) -> None:
+        """Calls `on_allowed` if the caller has the role root or v2 authentication is disabled, and otherwise
+        responds."""
 
-        def done(status: int, index: int, raft_index: int, body: bytes) -> None:
+        def on_done(status: int, index: int, raft_index: int, body: bytes) -> None:
             if status == 200:
-                then()
+                on_allowed()
             else:
-                self._responder.forward(http, status, index, raft_index, body)
+                self._responder.send_apply_response(http_request, status, index, raft_index, body)
 
-        self._calls.send(v2.Request(Action.IS_ROOT), self._calls.credentials(http.exchange), done)
+        self._calls.send(v2.Request(Action.IS_ROOT), self._calls.credentials(http_request.exchange), on_done)
 
-    def serve(self, http: Request, path: bytes) -> None:
+    def serve(self, http_request: Request, path: bytes) -> None:
         """`path` is below /v2/auth/."""
         table, slash, name = path.partition(b"/")
         if table not in (b"users", b"roles") and path != b"enable":
-            http.not_found()
+            http_request.not_found()
         elif b"/" in name or len(name) > MAX_NAME_BYTES or v2.as_text(name).encode() != name:
-            http.respond(400, (JSON,), HttpError(400, "Invalid path").body)
-        elif not (http.only("GET", "PUT", "DELETE") if name or table == b"enable" else http.only("GET")):
+            http_request.respond(400, (JSON,), HttpError(400, "Invalid path").body)
+        elif not (
+            http_request.only("GET", "PUT", "DELETE") if name or table == b"enable" else http_request.only("GET")
+        ):
             return
-        elif http.method == "GET":
-            self._send(http, v2.Request(Action.GET_AUTH, path.removesuffix(slash) if not name else path))
-        elif http.method == "DELETE" or not name:
-            self._send(http, v2.Request(Action.CHANGE_AUTH, path, value=b"{}" if http.method == "PUT" else b""))
+        elif http_request.method == "GET":
+            self._send(http_request, v2.Request(Action.GET_AUTH, path.removesuffix(slash) if not name else path))
+        elif http_request.method == "DELETE" or not name:
+            self._send(
+                http_request, v2.Request(Action.CHANGE_AUTH, path, value=b"{}" if http_request.method == "PUT" else b"")
+            )
         else:
             limit_bytes = self._calls.member.limits.max_request_bytes
-            self.as_root(
-                http, partial(self._responder.bodies.read, http.exchange, limit_bytes, partial(self._put, http, path))
+            self.require_root(
+                http_request,
+                partial(
+                    self._responder.bodies.read,
+                    http_request.exchange,
+                    limit_bytes,
+                    partial(self._put, http_request, path),
+                ),
             )
 
-    def _send(self, http: Request, request: v2.Request) -> None:
-        self._calls.send(request, self._calls.credentials(http.exchange), partial(self._responder.forward, http))
+    def _send(self, http_request: Request, request: v2.Request) -> None:
+        self._calls.send(
+            request,
+            self._calls.credentials(http_request.exchange),
+            partial(self._responder.send_apply_response, http_request),
+        )
 
-    def _put(self, http: Request, path: bytes, body: bytes | None) -> None:
+    def _put(self, http_request: Request, path: bytes, body: bytes | None) -> None:
         table, _, name = path.decode().partition("/")
         try:
             if body is None:
                 raise HttpError(413, "The request body exceeds --max-request-bytes.")
             change = (parse_user if table == "users" else parse_role)(name, body)
         except HttpError as error:
-            self._responder.error(http, error)
+            self._responder.send_error(http_request, error)
             return
 
         def send(**fields: str) -> None:
-            self._send(http, v2.Request(Action.CHANGE_AUTH, path, value=orjson.dumps(change | fields)))
+            self._send(http_request, v2.Request(Action.CHANGE_AUTH, path, value=orjson.dumps(change | fields)))
 
         def on_hash(result: str | Status) -> None:
             if isinstance(result, str):
                 send(password=result)
             else:
-                self._responder.error(http, HttpError(400 if result == TOO_LONG else 500, result.message))
+                self._responder.send_error(http_request, HttpError(400 if result == TOO_LONG else 500, result.message))
 
         if change.get("password"):
             self._calls.passwords.hash(change["password"], on_hash)
@@ -89,11 +104,11 @@ class AuthRoutes:
 
 def parse_user(name: str, body: bytes) -> Json:
     """The change for `Accounts`, still with its plain password. Raises HttpError."""
-    given = _object(_load(body))
-    user = {"password": _text(given.get("password"))} | {
-        one: _texts(given.get(one)) for one in ("roles", "grant", "revoke")
+    fields = _as_object(_parse_json(body))
+    user = {"password": _as_text(fields.get("password"))} | {
+        field_name: _as_text_list(fields.get(field_name)) for field_name in ("roles", "grant", "revoke")
     }
-    if _text(given.get("user")) != name:
+    if _as_text(fields.get("user")) != name:
         raise HttpError(400, "User JSON name does not match the name in the URL")
     if user["roles"] and (user["grant"] or user["revoke"]):
         raise HttpError(400, "User JSON contains both roles and grant/revoke")
@@ -102,42 +117,45 @@ def parse_user(name: str, body: bytes) -> Json:
 
 def parse_role(name: str, body: bytes) -> Json:
     """The change for `Accounts`. Raises HttpError."""
-    given = _object(_load(body))
-    role = {one: None if given.get(one) is None else _permissions(given[one]) for one in ("grant", "revoke")}
-    permissions = _permissions(given.get("permissions"))
-    if _text(given.get("role")) != name:
+    fields = _as_object(_parse_json(body))
+    role = {
+        field_name: None if fields.get(field_name) is None else _parse_permissions(fields[field_name])
+        for field_name in ("grant", "revoke")
+    }
+    permissions = _parse_permissions(fields.get("permissions"))
+    if _as_text(fields.get("role")) != name:
         raise HttpError(400, "Role JSON name does not match the name in the URL")
     if any(permissions.values()) and any(role.values()):
         raise HttpError(400, "Role JSON contains both permissions and grant/revoke")
     return role | {"permissions": permissions}
 
 
-def _load(body: bytes) -> object:
+def _parse_json(body: bytes) -> object:
     try:
         return orjson.loads(body)
     except orjson.JSONDecodeError:
         raise HttpError(400, _INVALID_JSON) from None
 
 
-def _permissions(value: object) -> Json:
-    patterns = _object(_object(value).get("kv"))
-    return {access: _texts(patterns.get(access)) for access in ("read", "write")}
+def _parse_permissions(value: object) -> Json:
+    patterns = _as_object(_as_object(value).get("kv"))
+    return {access: _as_text_list(patterns.get(access)) for access in ("read", "write")}
 
 
-def _object(value: object) -> Json:
+def _as_object(value: object) -> Json:
     """Go ignores the case of field names, and takes null for any type."""
     if not isinstance(value, dict | None):
         raise HttpError(400, _INVALID_JSON)
     return {name.lower(): field for name, field in (value or {}).items()}
 
 
-def _text(value: object) -> str:
+def _as_text(value: object) -> str:
     if not isinstance(value, str | None):
         raise HttpError(400, _INVALID_JSON)
     return value or ""
 
 
-def _texts(value: object) -> list[str] | None:
+def _as_text_list(value: object) -> list[str] | None:
     if not isinstance(value, list | None):
         raise HttpError(400, _INVALID_JSON)
-    return None if value is None else list(dict.fromkeys(map(_text, value)))
+    return None if value is None else list(dict.fromkeys(map(_as_text, value)))

@@ -23,7 +23,7 @@ class _Buffer:
     holders: int = 0
 
 
-class Bodies:
+class BodyTransfers:
     """The bodies in transit."""
 
     def __init__(self) -> None:
@@ -31,8 +31,8 @@ class Bodies:
         self._buffers: dict[int, _Buffer] = {}  # by `id`; the exchanges' callbacks keep the data alive
         self._held: dict[Exchange, tuple[int, Callable[[], None] | None]] = {}  # by last progress
 
-    def read(self, exchange: Exchange, limit_bytes: int, done: Callable[[bytes | None], None]) -> None:
-        """Calls `done` at most once: with None as soon as the body exceeds the limit, and then it must respond."""
+    def read(self, exchange: Exchange, limit_bytes: int, on_done: Callable[[bytes | None], None]) -> None:
+        """Calls `on_done` at most once: with None as soon as the body exceeds the limit, and then it must respond."""
         body = bytearray()
 
         def on_chunk(chunk: bytes) -> None:
@@ -42,28 +42,28 @@ class Bodies:
                     self._hold(exchange, body)
                 else:
                     self._release(exchange)
-                    done(None)
+                    on_done(None)
 
         def on_end() -> None:
             if len(body) <= limit_bytes:
                 self._release(exchange)
-                done(bytes(body))
+                on_done(bytes(body))
 
         exchange.stream_body(on_chunk, on_end)
 
-    def write(self, exchange: Exchange, data: bytes, then: Callable[[], None], at: int = 0) -> None:
-        """Writes `data` to a started response, and calls `then` unless the client disconnects first."""
+    def write(self, exchange: Exchange, data: bytes, on_written: Callable[[], None], offset: int = 0) -> None:
+        """Writes `data` to a started response, and calls `on_written` unless the client disconnects first."""
         exchange.on_writable = None
         while True:
-            exchange.write(data[at : at + PIECE_BYTES])
-            at += PIECE_BYTES
-            if at >= len(data):
+            exchange.write(data[offset : offset + PIECE_BYTES])
+            offset += PIECE_BYTES
+            if offset >= len(data):
                 self._release(exchange)
-                then()
+                on_written()
                 return
             if not exchange.writable:
                 if not exchange.ended:
-                    exchange.on_writable = partial(self.write, exchange, data, then, at)
+                    exchange.on_writable = partial(self.write, exchange, data, on_written, offset)
                     self._hold(exchange, data)
                 return
 
@@ -72,7 +72,7 @@ class Bodies:
         entry = self._held.pop(exchange, None)
         if entry is None:
             entry = id(data), exchange.on_disconnect
-            exchange.on_disconnect = partial(self._on_gone, exchange)
+            exchange.on_disconnect = partial(self._on_disconnect, exchange)
             buffer.holders += 1
         self._held[exchange] = entry
         self.held_bytes += len(data) - buffer.size_bytes
@@ -92,6 +92,6 @@ class Bodies:
             self.held_bytes -= self._buffers.pop(key).size_bytes
         return on_disconnect
 
-    def _on_gone(self, exchange: Exchange) -> None:
+    def _on_disconnect(self, exchange: Exchange) -> None:
         if (on_disconnect := self._release(exchange)) is not None:
             on_disconnect()

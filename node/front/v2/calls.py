@@ -1,4 +1,4 @@
-"""Sends v2 requests to apply on behalf of a caller, and checks the caller's password when apply asks for that."""
+"""Sends v2 requests to apply on behalf of a caller, and checks the caller's password when apply requests that."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
-from kvorum.node.front.auth.tokens import look_up
+from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.member import Member
 from kvorum.node.links import v2
 from kvorum.node.links.requests import ACCESS, DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, REJECTIONS, Op
@@ -43,12 +43,12 @@ class Credentials(NamedTuple):
 GUEST: Final = Credentials(v2.GUEST)
 MEMBER: Final = Credentials(v2.MEMBER)
 
-Done = Callable[[int, int, int, bytes], None]
+ResponseCallback = Callable[[int, int, int, bytes], None]
 """Takes the fields of a REPLY, and its body."""
 
 
-def failure(error: KeysError) -> tuple[int, int, int, bytes]:
-    """The arguments of `Done` for an error of the front."""
+def error_response(error: KeysError) -> tuple[int, int, int, bytes]:
+    """The arguments of `ResponseCallback` for an error of the front."""
     return error.status, 0, 0, error.body(0)
 
 
@@ -56,8 +56,8 @@ class V2Calls:
     """Basic authentication comes with every request, and bcrypt takes 50 ms. So the front remembers which hash a
     password has matched, and apply checks that this is still the user's."""
 
-    def __init__(self, member: Member, passwords: PasswordQueue, arrival: RequestContext | None = None) -> None:
-        self._arrival = arrival or RequestContext()
+    def __init__(self, member: Member, passwords: PasswordQueue, request_context: RequestContext | None = None) -> None:
+        self._request_context = request_context or RequestContext()
         self.member = member
         self.passwords = passwords
         self.unverified_bytes = 0
@@ -69,29 +69,31 @@ class V2Calls:
         for name, value in exchange.headers:
             if name == b"authorization" and value:
                 key = blake2b(value, key=self._secret, digest_size=16).digest()
-                user, password = _basic(value)
+                user, password = _parse_basic_auth(value)
                 return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password)
-        if self.member.knows_certificates and (common_name := exchange.peer_common_name):
+        if self.member.client_cert_auth and (common_name := exchange.peer_common_name):
             user = common_name.encode()
             return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
         return GUEST
 
-    def send(self, request: Request, credentials: Credentials, done: Done, *, quorum: bool = False) -> None:
-        """Calls `done` once. A failure of the cluster arrives as error 300."""
-        sink, body = _Call(self, request, credentials, done, quorum), pack_request(request, credentials.caller)
+    def send(
+        self, request: Request, credentials: Credentials, on_done: ResponseCallback, *, quorum: bool = False
+    ) -> None:
+        """Calls `on_done` once. A failure of the cluster arrives as error 300."""
+        sink, body = _Call(self, request, credentials, on_done, quorum), pack_request(request, credentials.caller)
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
-        self._arrival.has_more = True
+        self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
             # This member may not have applied a promotion yet.
-            look_up(self.member.calls, Op.ACCESS, b"", LINEARIZABLE, sink.on_access)
+            read_with_retry(self.member.calls, Op.ACCESS, b"", LINEARIZABLE, sink.on_access)
         elif request.action < _FIRST_READ:
             self.member.calls.propose(sink, 0, _V2_WRITE, body)
         else:
             flags = (LINEARIZABLE if quorum else 0) | (DEFERRABLE if request.action == _FIRST_READ else 0)
             self.member.calls.read(sink, 0, _V2_READ, body, flags)
-        self._arrival.has_more = False
+        self._request_context.has_more = False
 
-    def remember(self, credentials: Credentials, password_hash: bytes) -> Credentials:
+    def cache_verified(self, credentials: Credentials, password_hash: bytes) -> Credentials:
         """The credentials after their password has matched this hash."""
         if len(self._verified) >= MAX_VERIFIED:
             del self._verified[next(iter(self._verified))]
@@ -102,13 +104,15 @@ class V2Calls:
 class _Call:
     """The Sink of one attempt."""
 
-    __slots__ = ("_calls", "_credentials", "_done", "_is_overwrite", "_quorum", "_request")
+    __slots__ = ("_calls", "_credentials", "_is_overwrite", "_on_done", "_quorum", "_request")
 
-    def __init__(self, calls: V2Calls, request: Request, credentials: Credentials, done: Done, quorum: bool) -> None:
+    def __init__(
+        self, calls: V2Calls, request: Request, credentials: Credentials, on_done: ResponseCallback, quorum: bool
+    ) -> None:
         self._calls = calls
         self._request = request
         self._credentials = credentials
-        self._done = done
+        self._on_done = on_done
         self._quorum = quorum
         self._is_overwrite = False
 
@@ -127,12 +131,12 @@ class _Call:
         status, index, raft_index = REPLY.unpack_from(message)
         body = message[REPLY.size :]
         if status != v2.CHECK_PASSWORD:
-            self._done(status, index, raft_index, body)
+            self._on_done(status, index, raft_index, body)
         elif self._calls.unverified_bytes >= MAX_UNVERIFIED_BYTES:
             self.fail(0, *errors.REQUEST_TOO_MANY_REQUESTS)
         else:
             self._calls.unverified_bytes += len(self._request.value) + len(self._request.previous)
-            self._calls.passwords.check(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
+            self._calls.passwords.verify(v2.as_text(self._credentials.password), body, partial(self._on_checked, body))
 
     def fail(self, _token: int, code: int, text: str) -> None:
         if (code, text) == errors.NO_SPACE and not self._is_overwrite and self._request.action in _OVERWRITES:
@@ -142,22 +146,22 @@ class _Call:
             return
         if self._is_overwrite and code == Code.FAILED_PRECONDITION:  # a member lacks the capability
             text = f"{errors.NO_SPACE.message}; {text}"
-        self._done(*failure(KeysError(v2.INTERNAL, text)))
+        self._on_done(*error_response(KeysError(v2.INTERNAL, text)))
 
     def _on_checked(self, password_hash: bytes, result: bool | Status) -> None:
         self._calls.unverified_bytes -= len(self._request.value) + len(self._request.previous)
         if isinstance(result, Status):
             self.fail(0, *result)
         elif result:
-            credentials = self._calls.remember(self._credentials, password_hash)
-            self._calls.send(self._request, credentials, self._done, quorum=self._quorum)
+            credentials = self._calls.cache_verified(self._credentials, password_hash)
+            self._calls.send(self._request, credentials, self._on_done, quorum=self._quorum)
         elif self._request.action in (Action.RAISE_INDEX, Action.CHANGE_AUTH, Action.GET_AUTH, Action.IS_ROOT):
-            self._done(401, 0, 0, v2.HttpError(401, v2.NO_CREDENTIALS).body)
+            self._on_done(401, 0, 0, v2.HttpError(401, v2.NO_CREDENTIALS).body)
         else:
-            self._done(*failure(KeysError(v2.UNAUTHORIZED, v2.NO_CREDENTIALS)))
+            self._on_done(*error_response(KeysError(v2.UNAUTHORIZED, v2.NO_CREDENTIALS)))
 
 
-def _basic(header: bytes) -> tuple[bytes, bytes]:
+def _parse_basic_auth(header: bytes) -> tuple[bytes, bytes]:
     """The user and password, or empty ones."""
     scheme, _, encoded = header.partition(b" ")
     try:

@@ -17,7 +17,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys((b"1", b"t", b"T", b"true", b"True", b"TRUE"), True),
     **dict.fromkeys((b"0", b"f", b"F", b"false", b"False", b"FALSE"), False),
 }
-_SWITCHES: Final = (b"recursive", b"sorted", b"wait", b"dir", b"quorum", b"stream")
+_BOOLEAN_FIELDS: Final = (b"recursive", b"sorted", b"wait", b"dir", b"quorum", b"stream")
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9a-fA-F]{2}).{0,2}", re.DOTALL)
 
 QUORUM: Final = 1
@@ -48,9 +48,9 @@ def _unescape(text: bytes) -> bytes:
     try:  # `unquote_to_bytes` keeps invalid escapes, and takes 0.1 s for a megabyte of valid ones
         return text.replace(b"\\", b"\\\\").replace(b"%", b"\\x").decode("unicode_escape").encode("latin-1")
     except UnicodeDecodeError:
-        found = _BAD_ESCAPE.search(text)
-        assert found is not None
-        raise KeysError(INVALID_FORM, f'invalid URL escape "{as_text(found[0])}"') from None
+        match = _BAD_ESCAPE.search(text)
+        assert match is not None
+        raise KeysError(INVALID_FORM, f'invalid URL escape "{as_text(match[0])}"') from None
 
 
 def decode_path(path: str) -> bytes | None:
@@ -61,7 +61,7 @@ def decode_path(path: str) -> bytes | None:
     return None if _BAD_ESCAPE.search(data) else unquote_to_bytes(data)
 
 
-def keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_bytes: int) -> tuple[Request, int]:
+def parse_keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_bytes: int) -> tuple[Request, int]:
     """The request for apply, and the options QUORUM and STREAM. `key` is a clean path. Raises KeysError."""
     path = key.removesuffix(b"/")
     longest = path + b"/%020d" % 0 if method == "POST" else path
@@ -74,17 +74,17 @@ def keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_byt
     if len(form) == (b"value" in form):  # most requests
         return tuple.__new__(Request, (_PLAIN_ACTIONS[method], path, flags, now_ns, 0, 0, b"", value)), 0
 
-    previous_index, wait_index = (number(form, name, INVALID_INDEX) for name in (b"prevIndex", b"waitIndex"))
-    recursive, _, wait, is_dir, quorum, stream = (_switch(form, name) for name in _SWITCHES)
+    previous_index, wait_index = (parse_number(form, name, INVALID_INDEX) for name in (b"prevIndex", b"waitIndex"))
+    recursive, _, wait, is_dir, quorum, stream = (_parse_bool(form, name) for name in _BOOLEAN_FIELDS)
     if wait and method != "GET":
         raise KeysError(INVALID_FIELD, '"wait" can only be used with GET requests')
     if b"prevValue" in form and not previous:
         raise KeysError(v2.EMPTY_PREVIOUS_VALUE, '"prevValue" cannot be empty')
-    no_value = _switch(form, b"noValueOnSuccess")
+    no_value = _parse_bool(form, b"noValueOnSuccess")
     deadline_ns = 0
     if form.get(b"ttl"):
-        deadline_ns = min(now_ns + number(form, b"ttl", v2.INVALID_TTL) * v2.SECOND_NS, v2.MAX_DEADLINE_NS)
-    exists, refresh = (_switch(form, name, quote="") for name in (b"prevExist", b"refresh"))
+        deadline_ns = min(now_ns + parse_number(form, b"ttl", v2.INVALID_TTL) * v2.SECOND_NS, v2.MAX_DEADLINE_NS)
+    exists, refresh = (_parse_bool(form, name, quote="") for name in (b"prevExist", b"refresh"))
     if refresh and value:
         raise KeysError(v2.REFRESH_WITH_VALUE, "A value was provided on a refresh")
     if refresh and not deadline_ns:
@@ -94,12 +94,12 @@ def keys_request(method: str, key: bytes, form: Form, now_ns: int, max_value_byt
         flags |= flag if is_set else 0
     if wait and not quorum:
         return Request(Action.WATCH, path, flags, now_ns, 0, wait_index), STREAM if stream else 0
-    action = _action(method, exists, bool(previous or previous_index))
+    action = _select_action(method, exists, bool(previous or previous_index))
     request = Request(action, path, flags, now_ns, deadline_ns, previous_index, previous, value)
     return request, QUORUM if quorum and method == "GET" else 0
 
 
-def _action(method: str, exists: bool | None, is_conditional: bool) -> Action:
+def _select_action(method: str, exists: bool | None, is_conditional: bool) -> Action:
     if method == "PUT":
         if exists is False:
             return Action.CREATE
@@ -109,10 +109,12 @@ def _action(method: str, exists: bool | None, is_conditional: bool) -> Action:
     return Action.CREATE_IN_ORDER if method == "POST" else Action.GET
 
 
-_PLAIN_ACTIONS: Final = {one: int(_action(one, None, False)) for one in ("GET", "HEAD", "PUT", "POST", "DELETE")}
+_PLAIN_ACTIONS: Final = {
+    method: int(_select_action(method, None, False)) for method in ("GET", "HEAD", "PUT", "POST", "DELETE")
+}
 
 
-def number(form: Form, name: bytes, code: int) -> int:
+def parse_number(form: Form, name: bytes, code: int) -> int:
     """An unsigned 64-bit field, or 0. Raises KeysError with `code`."""
     text = form.get(name)
     if text is None:
@@ -123,7 +125,7 @@ def number(form: Form, name: bytes, code: int) -> int:
     return int(digits)
 
 
-def _switch(form: Form, name: bytes, quote: str = '"') -> bool | None:
+def _parse_bool(form: Form, name: bytes, quote: str = '"') -> bool | None:
     if name not in form:
         return None
     if form[name] not in _BOOLEANS:

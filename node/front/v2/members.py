@@ -11,7 +11,7 @@ import orjson
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.node.front.member import GuardedHandler, Member
+from kvorum.node.front.member import Member, UnaryHandler
 from kvorum.node.front.v2.auth import AuthRoutes
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
@@ -25,7 +25,7 @@ _HEX_ID: Final = re.compile(rb"0*[0-9a-fA-F]{1,16}")
 
 
 class _Head(NamedTuple):
-    """See AnyHead."""
+    """See CallHeaders."""
 
     metadata: Mapping[str, tuple[str | bytes, ...]]
 
@@ -52,7 +52,7 @@ class MemberRoutes:
     """`cluster` has the unary methods of the Cluster service by path. The front keeps `removed` up to date."""
 
     def __init__(
-        self, member: Member, cluster: Mapping[str, GuardedHandler], auth: AuthRoutes, responder: Responder
+        self, member: Member, cluster: Mapping[str, UnaryHandler], auth: AuthRoutes, responder: Responder
     ) -> None:
         self._member = member
         self._cluster = cluster
@@ -60,78 +60,93 @@ class MemberRoutes:
         self._responder = responder
         self.removed: Collection[int] = ()
 
-    def machines(self, http: Request) -> None:
+    def serve_machines(self, http_request: Request) -> None:
         """Serves /v2/machines."""
 
         def respond(members: Sequence[pb.Member]) -> None:
-            http.respond(200, (TEXT,), ", ".join(sorted(url for one in members for url in one.clientURLs)).encode())
-
-        if http.only("GET", "HEAD"):
-            self._list(http, respond)
-
-    def serve(self, http: Request, name: bytes) -> None:
-        """`name` is the path below /v2/members/."""
-        if not http.only("GET", "POST", "DELETE", "PUT"):
-            return
-        if http.method != "GET":
-            self._auth.as_root(http, partial(self._change, http, name))
-        elif name in (b"", b"leader"):
-            self._list(http, partial(self._leader if name else self._all, http))
-        else:
-            self._responder.error(http, HttpError(404, "Not found"))
-
-    def _list(self, http: Request, then: Callable[[Sequence[pb.Member]], None]) -> None:
-        sink = _Sink(lambda reply: then(pb.MemberListResponse.FromString(reply).members), partial(self._fail, http, 0))
-        self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
-
-    def _all(self, http: Request, members: Sequence[pb.Member]) -> None:
-        self._responder.json(http, 200, v2.json_line({"members": [_shown(one) for one in members]}))
-
-    def _leader(self, http: Request, members: Sequence[pb.Member]) -> None:
-        leader = next((one for one in members if self._member.leader == one.ID), None)
-        if leader is None:
-            self._responder.error(http, HttpError(503, "During election"))
-        else:
-            self._responder.json(http, 200, v2.json_line(_shown(leader)))
-
-    def _change(self, http: Request, name: bytes) -> None:
-        content_type = http.header(b"content-type") or ""
-        if http.method != "POST" and not name:
-            http.text(405, "Method Not Allowed\n", self._responder.cluster_id)
-        elif http.method != "POST" and not _HEX_ID.fullmatch(name):
-            self._responder.error(http, HttpError(404, f"No such member: {v2.as_text(name)}"))
-        elif http.method == "DELETE":
-            self._call(http, "MemberRemove", pb.MemberRemoveRequest(ID=int(name, 16)), int(name, 16))
-        elif content_type.partition(";")[0] != "application/json":
-            self._responder.error(http, HttpError(415, f"Bad Content-Type {content_type}, accept application/json"))
-        else:
-            self._responder.bodies.read(
-                http.exchange, self._member.limits.max_request_bytes, partial(self._on_body, http, name)
+            http_request.respond(
+                200, (TEXT,), ", ".join(sorted(url for member in members for url in member.clientURLs)).encode()
             )
 
-    def _on_body(self, http: Request, name: bytes, body: bytes | None) -> None:
+        if http_request.only("GET", "HEAD"):
+            self._list_members(http_request, respond)
+
+    def serve(self, http_request: Request, name: bytes) -> None:
+        """`name` is the path below /v2/members/."""
+        if not http_request.only("GET", "POST", "DELETE", "PUT"):
+            return
+        if http_request.method != "GET":
+            self._auth.require_root(http_request, partial(self._serve_change, http_request, name))
+        elif name in (b"", b"leader"):
+            self._list_members(
+                http_request, partial(self._respond_with_leader if name else self._respond_with_members, http_request)
+            )
+        else:
+            self._responder.send_error(http_request, HttpError(404, "Not found"))
+
+    def _list_members(self, http_request: Request, on_members: Callable[[Sequence[pb.Member]], None]) -> None:
+        sink = _Sink(
+            lambda reply: on_members(pb.MemberListResponse.FromString(reply).members),
+            partial(self._fail, http_request, 0),
+        )
+        self._member.calls.read(sink, 0, Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+
+    def _respond_with_members(self, http_request: Request, members: Sequence[pb.Member]) -> None:
+        self._responder.send_json(
+            http_request, 200, v2.json_line({"members": [_member_json(member) for member in members]})
+        )
+
+    def _respond_with_leader(self, http_request: Request, members: Sequence[pb.Member]) -> None:
+        leader = next((member for member in members if self._member.leader == member.ID), None)
+        if leader is None:
+            self._responder.send_error(http_request, HttpError(503, "During election"))
+        else:
+            self._responder.send_json(http_request, 200, v2.json_line(_member_json(leader)))
+
+    def _serve_change(self, http_request: Request, name: bytes) -> None:
+        content_type = http_request.header(b"content-type") or ""
+        if http_request.method != "POST" and not name:
+            http_request.text(405, "Method Not Allowed\n", self._responder.cluster_id)
+        elif http_request.method != "POST" and not _HEX_ID.fullmatch(name):
+            self._responder.send_error(http_request, HttpError(404, f"No such member: {v2.as_text(name)}"))
+        elif http_request.method == "DELETE":
+            self._call(http_request, "MemberRemove", pb.MemberRemoveRequest(ID=int(name, 16)), int(name, 16))
+        elif content_type.partition(";")[0] != "application/json":
+            self._responder.send_error(
+                http_request, HttpError(415, f"Bad Content-Type {content_type}, accept application/json")
+            )
+        else:
+            self._responder.bodies.read(
+                http_request.exchange, self._member.limits.max_request_bytes, partial(self._on_body, http_request, name)
+            )
+
+    def _on_body(self, http_request: Request, name: bytes, body: bytes | None) -> None:
         try:
             urls = parse_peer_urls(body)
         except HttpError as error:
-            self._responder.error(http, error)
+            self._responder.send_error(http_request, error)
             return
-        if http.method == "POST":
-            self._call(http, "MemberAdd", pb.MemberAddRequest(peerURLs=urls), 0)
+        if http_request.method == "POST":
+            self._call(http_request, "MemberAdd", pb.MemberAddRequest(peerURLs=urls), 0)
         else:
-            self._call(http, "MemberUpdate", pb.MemberUpdateRequest(ID=int(name, 16), peerURLs=urls), int(name, 16))
+            self._call(
+                http_request, "MemberUpdate", pb.MemberUpdateRequest(ID=int(name, 16), peerURLs=urls), int(name, 16)
+            )
 
-    def _call(self, http: Request, method: str, request: Message, member_id: int) -> None:
+    def _call(self, http_request: Request, method: str, request: Message, member_id: int) -> None:
         def on_reply(reply: bytes) -> None:
-            if http.method == "POST":
-                self._responder.json(http, 201, v2.json_line(_shown(pb.MemberAddResponse.FromString(reply).member)))
+            if http_request.method == "POST":
+                self._responder.send_json(
+                    http_request, 201, v2.json_line(_member_json(pb.MemberAddResponse.FromString(reply).member))
+                )
             else:
-                self._responder.json(http, 204, b"")
+                self._responder.send_json(http_request, 204, b"")
 
-        sink = _Sink(on_reply, partial(self._fail, http, member_id))
+        sink = _Sink(on_reply, partial(self._fail, http_request, member_id))
         self._cluster[f"/etcdserverpb.Cluster/{method}"](sink, 0, _ANONYMOUS, request.SerializeToString())
 
-    def _fail(self, http: Request, member_id: int, status: errors.Status) -> None:
-        if status == errors.MEMBER_NOT_FOUND and http.method == "DELETE" and member_id in self.removed:
+    def _fail(self, http_request: Request, member_id: int, status: errors.Status) -> None:
+        if status == errors.MEMBER_NOT_FOUND and http_request.method == "DELETE" and member_id in self.removed:
             error = HttpError(410, f"Member permanently removed: {member_id:x}")
         elif status == errors.MEMBER_NOT_FOUND:
             error = HttpError(404, f"No such member: {member_id:x}")
@@ -143,7 +158,7 @@ class MemberRoutes:
             error = HttpError(500, "Internal Server Error: v3 authentication is enabled, so use the v3 API")
         else:
             error = HttpError(500, f"Internal Server Error: {status.message}")
-        self._responder.error(http, error)
+        self._responder.send_error(http_request, error)
 
 
 def parse_peer_urls(body: bytes | None) -> list[str]:
@@ -151,10 +166,10 @@ def parse_peer_urls(body: bytes | None) -> list[str]:
     if body is None:
         raise HttpError(413, "The request body exceeds --max-request-bytes.")
     try:
-        given = orjson.loads(body)
-        if not isinstance(given, dict | None):
+        decoded = orjson.loads(body)
+        if not isinstance(decoded, dict | None):
             raise ValueError("the request body must be a JSON object")
-        urls = {name.lower(): field for name, field in (given or {}).items()}.get("peerurls")  # Go ignores the case
+        urls = {name.lower(): field for name, field in (decoded or {}).items()}.get("peerurls")  # Go ignores the case
         if not isinstance(urls, list | None) or not all(isinstance(url, str) for url in urls or ()):
             raise ValueError("peerURLs must be a list of strings")
         if not urls:
@@ -164,6 +179,6 @@ def parse_peer_urls(body: bytes | None) -> list[str]:
         raise HttpError(400, str(error)) from None
 
 
-def _shown(member: pb.Member) -> dict[str, Any]:
+def _member_json(member: pb.Member) -> dict[str, Any]:
     urls = {"peerURLs": list(member.peerURLs), "clientURLs": list(member.clientURLs)}
     return {"id": f"{member.ID:x}", "name": member.name, **urls}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import orjson
 
 from kvorum.node.front.member import Member
-from kvorum.node.front.v2.bodies import PIECE_BYTES, Bodies
+from kvorum.node.front.v2.bodies import PIECE_BYTES, BodyTransfers
 from kvorum.node.links.v2 import HttpError
 from kvorum.wire.exchange import JSON, Exchange, Fields, Request
 
@@ -15,7 +15,7 @@ class Responder:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self.bodies = Bodies()
+        self.bodies = BodyTransfers()
         self.cluster_id = (b"X-Etcd-Cluster-Id", b"%x" % member.cluster_id)
 
     def key_headers(self, request: Request, status: int, index: int, raft_index: int) -> Fields:
@@ -25,7 +25,7 @@ class Responder:
             return headers
         return (*headers, (b"X-Raft-Index", b"%d" % raft_index), (b"X-Raft-Term", b"%d" % self._member.term))
 
-    def keys(self, request: Request, status: int, index: int, raft_index: int, body: bytes) -> None:
+    def send_keys_response(self, request: Request, status: int, index: int, raft_index: int, body: bytes) -> None:
         """Responds to a request to /v2/keys. With `request` bound, it is a `Done`."""
         self._send(request.exchange, status, self.key_headers(request, status, index, raft_index), body)
 
@@ -36,18 +36,18 @@ class Responder:
             exchange.start(status, headers)
             self.bodies.write(exchange, body, exchange.finish)
 
-    def json(self, request: Request, status: int, body: bytes) -> None:
+    def send_json(self, request: Request, status: int, body: bytes) -> None:
         """Responds to a request to another route."""
         headers = {204: (self.cluster_id,), 401: (JSON,)}.get(status, (JSON, self.cluster_id))
         self._send(request.exchange, status, (*request.always, *headers), body)
 
-    def error(self, request: Request, error: HttpError) -> None:
-        """As `json`."""
-        self.json(request, error.status, error.body)
+    def send_error(self, request: Request, error: HttpError) -> None:
+        """As `send_json`."""
+        self.send_json(request, error.status, error.body)
 
-    def forward(self, request: Request, status: int, _index: int, _raft_index: int, body: bytes) -> None:
-        """As `keys`, for another route. Error 300 also gets that route's form."""
+    def send_apply_response(self, request: Request, status: int, _index: int, _raft_index: int, body: bytes) -> None:
+        """As `send_keys_response`, for another route. Error 300 also gets that route's form."""
         if status == 500:
-            self.error(request, HttpError(500, f"Internal Server Error: {orjson.loads(body)['cause']}"))
+            self.send_error(request, HttpError(500, f"Internal Server Error: {orjson.loads(body)['cause']}"))
         else:
-            self.json(request, status, body)
+            self.send_json(request, status, body)

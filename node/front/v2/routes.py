@@ -11,10 +11,10 @@ from kvorum.limits import V2_ANY_STATE_HEADER, V2_FORM_FACTOR
 from kvorum.net.http_paths import MOVED_PERMANENTLY, redirect
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
-from kvorum.node.front.member import GuardedHandler, Member
+from kvorum.node.front.member import Member, UnaryHandler
 from kvorum.node.front.v2 import forms
 from kvorum.node.front.v2.auth import AuthRoutes
-from kvorum.node.front.v2.calls import V2Calls, failure
+from kvorum.node.front.v2.calls import V2Calls, error_response
 from kvorum.node.front.v2.members import MemberRoutes
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.front.v2.stats import WATCHERS, StatsRoutes
@@ -45,93 +45,106 @@ class V2Routes:
         config: Config,
         member: Member,
         passwords: PasswordQueue,
-        cluster: Mapping[str, GuardedHandler],
+        cluster: Mapping[str, UnaryHandler],
         states: StateQueries,
         now_ns: Callable[[], int],
-        arrival: RequestContext | None = None,
+        request_context: RequestContext | None = None,
     ) -> None:
         self._now_ns = now_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self._calls = V2Calls(member, passwords, arrival)
+        self._calls = V2Calls(member, passwords, request_context)
         self._responder = Responder(member)
         self._auth = AuthRoutes(self._calls, self._responder)
         self.watches = Watches(self._calls, self._responder)
         self.members = MemberRoutes(member, cluster, self._auth, self._responder)
         self._stats = StatsRoutes(config, self._calls, states, self._responder, now_ns)
 
-    def figures(self) -> MetricValues:
-        """This front's metrics."""
+    def metrics(self) -> MetricValues:
         return {WATCHERS: self.watches.count, "etcd_debugging_store_watch_requests_total": self.watches.requests}
 
-    def serve(self, http: Request) -> None:
+    def serve(self, http_request: Request) -> None:
         """Serves a request whose path starts with /v2/."""
-        path, query = forms.decode_path(http.raw_path), http.raw_query.encode("latin-1")
+        path, query = forms.decode_path(http_request.raw_path), http_request.raw_query.encode("latin-1")
         if path is None:
-            http.text(400, "400 Bad Request")
-        elif (b"//" in path or b"/." in path) and _redirected(http, path):
+            http_request.text(400, "400 Bad Request")
+        elif (b"//" in path or b"/." in path) and _redirect_if_unclean(http_request, path):
             return
         elif path.startswith(KEYS) and path[len(KEYS) : len(KEYS) + 1] in (b"", b"/"):
-            if http.only("HEAD", "GET", "PUT", "POST", "DELETE"):
-                self._with_form(http, query, partial(self._keys, http, path[len(KEYS) :]))
+            if http_request.only("HEAD", "GET", "PUT", "POST", "DELETE"):
+                self._with_form(http_request, query, partial(self._serve_keys, http_request, path[len(KEYS) :]))
         elif path.startswith(AUTH):
-            self._auth.serve(http, path[len(AUTH) :])
+            self._auth.serve(http_request, path[len(AUTH) :])
         elif path == MEMBERS or path.startswith(MEMBERS + b"/"):
-            self.members.serve(http, path[len(MEMBERS) + 1 :])
+            self.members.serve(http_request, path[len(MEMBERS) + 1 :])
         elif path == MACHINES:
-            self.members.machines(http)
+            self.members.serve_machines(http_request)
         elif path.startswith(STATS):
-            self._stats.serve(http, path[len(STATS) :])
+            self._stats.serve(http_request, path[len(STATS) :])
         elif path == INDEX:
-            if http.only("PUT"):
-                self._with_form(http, query, partial(self._raise_index, http))
+            if http_request.only("PUT"):
+                self._with_form(http_request, query, partial(self._raise_index, http_request))
         else:
-            http.not_found()
+            http_request.not_found()
 
-    def _with_form(self, http: Request, query: bytes, then: Callable[[forms.Form], None]) -> None:
-        """`then` may raise KeysError."""
-        if http.method in ("PUT", "POST") and _is_form(http.header(b"content-type")):
+    def _with_form(self, http_request: Request, query: bytes, on_form: Callable[[forms.Form], None]) -> None:
+        """`on_form` may raise KeysError."""
+        if http_request.method in ("PUT", "POST") and _is_form(http_request.header(b"content-type")):
             self._responder.bodies.read(
-                http.exchange, V2_FORM_FACTOR * self._max_value_bytes, partial(self._on_body, http, query, then)
+                http_request.exchange,
+                V2_FORM_FACTOR * self._max_value_bytes,
+                partial(self._on_body, http_request, query, on_form),
             )
         else:
-            self._on_body(http, query, then, b"")
+            self._on_body(http_request, query, on_form, b"")
 
-    def _on_body(self, http: Request, query: bytes, then: Callable[[forms.Form], None], body: bytes | None) -> None:
+    def _on_body(
+        self, http_request: Request, query: bytes, on_form: Callable[[forms.Form], None], body: bytes | None
+    ) -> None:
         try:
             if body is None:
                 raise KeysError(v2.INVALID_FORM, "http: POST too large")
             form = forms.parse_form(body)
-            then(forms.parse_form(query) | form if query else form)
+            on_form(forms.parse_form(query) | form if query else form)
         except KeysError as error:
-            self._responder.keys(http, *failure(error))
+            self._responder.send_keys_response(http_request, *error_response(error))
 
-    def _keys(self, http: Request, key: bytes, form: forms.Form) -> None:
-        request, options = forms.keys_request(http.method, key, form, self._now_ns(), self._max_value_bytes)
-        credentials = self._calls.credentials(http.exchange)
-        if http.header(ANY_STATE) == "true":
+    def _serve_keys(self, http_request: Request, key: bytes, form: forms.Form) -> None:
+        request, options = forms.parse_keys_request(
+            http_request.method, key, form, self._now_ns(), self._max_value_bytes
+        )
+        credentials = self._calls.credentials(http_request.exchange)
+        if http_request.header(ANY_STATE) == "true":
             request = request._replace(flags=request.flags | v2.ANY_STATE)
         if request.action == Action.WATCH:
-            self.watches.open(http, request, credentials, stream=options == forms.STREAM)
+            self.watches.open(http_request, request, credentials, stream=options == forms.STREAM)
         else:
-            self._calls.send(request, credentials, partial(self._responder.keys, http), quorum=options == forms.QUORUM)
+            self._calls.send(
+                request,
+                credentials,
+                partial(self._responder.send_keys_response, http_request),
+                quorum=options == forms.QUORUM,
+            )
 
-    def _raise_index(self, http: Request, form: forms.Form) -> None:
+    def _raise_index(self, http_request: Request, form: forms.Form) -> None:
         """For `kvorumctl migrate`: new in-order keys must sort after the copied ones."""
-        index = forms.number(form, b"value", v2.INVALID_INDEX)
+        index = forms.parse_number(form, b"value", v2.INVALID_INDEX)
         if not 0 < index <= v2.MAX_INDEX:
             raise KeysError(v2.INVALID_INDEX, f'"value" must be from 1 to {v2.MAX_INDEX}')
-        request, credentials = v2.Request(Action.RAISE_INDEX, number=index), self._calls.credentials(http.exchange)
-        self._calls.send(request, credentials, partial(self._responder.keys, http))
+        request, credentials = (
+            v2.Request(Action.RAISE_INDEX, number=index),
+            self._calls.credentials(http_request.exchange),
+        )
+        self._calls.send(request, credentials, partial(self._responder.send_keys_response, http_request))
 
 
 def _is_form(content_type: str | None) -> bool:
     return content_type is not None and content_type.partition(";")[0].strip().lower() == FORM
 
 
-def _redirected(http: Request, path: bytes) -> bool:
+def _redirect_if_unclean(http_request: Request, path: bytes) -> bool:
     """Unlike the other routes, these are cleaned after decoding."""
-    target = quote(path, safe="/:@&=+$,;") + (f"?{http.raw_query}" if http.raw_query else "")
-    reply = redirect(http.method, target, status=MOVED_PERMANENTLY)
+    target = quote(path, safe="/:@&=+$,;") + (f"?{http_request.raw_query}" if http_request.raw_query else "")
+    reply = redirect(http_request.method, target, status=MOVED_PERMANENTLY)
     if reply is not None:
-        http.respond(*reply)
+        http_request.respond(*reply)
     return reply is not None

@@ -12,7 +12,7 @@ from sortedcontainers import SortedDict
 
 from kvorum.errors import Status
 from kvorum.node.front.v2.bodies import PIECE_BYTES
-from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, failure
+from kvorum.node.front.v2.calls import MEMBER, Credentials, V2Calls, error_response
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError
@@ -23,7 +23,7 @@ MAX_WATCHES: Final = 50_000
 
 
 @dataclass(slots=True)
-class _Watched:
+class _WatchedPath:
     """A watched path. Only if it exists do its watches get the removal of a directory above it."""
 
     exists: bool = False
@@ -40,20 +40,20 @@ class Watches:
         self.requests = 0
         self._paths = SortedDict()
 
-    def open(self, http: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
+    def open(self, http_request: Request, request: v2.Request, credentials: Credentials, *, stream: bool) -> None:
         """Serves a GET with `wait`."""
         self.requests += 1
         if self.count >= MAX_WATCHES:
             error = KeysError(v2.INTERNAL, f"too many waiting watches: the limit is {MAX_WATCHES} per front process")
-            self.responder.keys(http, *failure(error))
+            self.responder.send_keys_response(http_request, *error_response(error))
         else:
-            _Watch(self, http, request, stream).start(credentials)
+            _Watch(self, http_request, request, stream).start(credentials)
 
     def add(self, watch: _Watch, *, exists: bool) -> None:
         """Passes all further events of its path to the watch."""
         watched = self._paths.get(watch.path)
         if watched is None:
-            watched = self._paths[watch.path] = _Watched()
+            watched = self._paths[watch.path] = _WatchedPath()
         watched.exists = exists
         watched.watches[watch] = None
 
@@ -76,39 +76,39 @@ class Watches:
         if not event:
             self.resume_all()
             return
-        index, flags, path, json = _unpack(event)
-        reached: list[_Watch] = []
-        above = path
+        index, flags, path, json = _unpack_event(event)
+        matched: list[_Watch] = []
+        ancestor = path
         while True:
-            if (watched := self._paths.get(above)) is not None:
-                watched.exists = above != path or not flags & REMOVAL
-                if above == path:
-                    reached += watched.watches
-                elif v2.watch_matches(above, path, recursive=True):
-                    reached += [watch for watch in watched.watches if watch.recursive]
-            if not above:
+            if (watched := self._paths.get(ancestor)) is not None:
+                watched.exists = ancestor != path or not flags & REMOVAL
+                if ancestor == path:
+                    matched += watched.watches
+                elif v2.watch_matches(ancestor, path, recursive=True):
+                    matched += [watch for watch in watched.watches if watch.recursive]
+            if not ancestor:
                 break
-            above = above.rpartition(b"/")[0]
+            ancestor = ancestor.rpartition(b"/")[0]
         if flags == REMOVAL | OF_DIRECTORY:
-            for below in self._paths.irange(path + b"/", path + b"0", inclusive=(True, False)):
-                if self._paths[below].exists:
-                    self._paths[below].exists = False
-                    reached += self._paths[below].watches
-        for watch in reached:
+            for descendant in self._paths.irange(path + b"/", path + b"0", inclusive=(True, False)):
+                if self._paths[descendant].exists:
+                    self._paths[descendant].exists = False
+                    matched += self._paths[descendant].watches
+        for watch in matched:
             watch.on_event(index, json)
 
 
 class _Watch:
     """One HTTP request. See Stoppable."""
 
-    __slots__ = ("_http", "_is_started", "_next", "_request", "_stream", "_table", "path", "recursive")
+    __slots__ = ("_http_request", "_is_started", "_next_index", "_request", "_stream", "_table", "path", "recursive")
 
-    def __init__(self, table: Watches, http: Request, request: v2.Request, stream: bool) -> None:
+    def __init__(self, table: Watches, http_request: Request, request: v2.Request, stream: bool) -> None:
         self._table = table
-        self._http = http
+        self._http_request = http_request
         self._request = request
         self._stream = stream
-        self._next = request.number
+        self._next_index = request.number
         self._is_started = False
         self.path = request.path
         self.recursive = request.flags & v2.RECURSIVE
@@ -116,67 +116,69 @@ class _Watch:
     def start(self, credentials: Credentials) -> None:
         self._table.count += 1
         self._table.calls.member.streams[self] = None
-        self._http.exchange.on_disconnect = self._forget
+        self._http_request.exchange.on_disconnect = self._unregister
         self._table.calls.send(self._request, credentials, self._on_reply)
 
     def resume(self) -> None:
         """Continues from the window, as soon as the client has read the earlier events."""
         self._table.discard(self)
-        exchange = self._http.exchange
+        exchange = self._http_request.exchange
         if exchange.writable:
             exchange.on_writable = None
-            self._table.calls.send(self._request._replace(number=self._next), MEMBER, self._on_reply)
+            self._table.calls.send(self._request._replace(number=self._next_index), MEMBER, self._on_reply)
         elif not exchange.ended:
             exchange.on_writable = self.resume
 
     def _on_reply(self, status: int, index: int, raft_index: int, body: bytes) -> None:
-        exchange, responder = self._http.exchange, self._table.responder
+        exchange, responder = self._http_request.exchange, self._table.responder
         if exchange.ended:
             return
         if status not in (v2.WAITING, v2.FROM_HISTORY):
-            self._forget()
+            self._unregister()
             if self._is_started:  # the client repeats its request, and then gets the error
                 exchange.finish()
             else:
-                responder.keys(self._http, status, index, raft_index, body)
+                responder.send_keys_response(self._http_request, status, index, raft_index, body)
             return
         if not self._is_started:
             self._is_started = True
-            exchange.start(200, responder.key_headers(self._http, 200, index, raft_index))
+            exchange.start(200, responder.key_headers(self._http_request, 200, index, raft_index))
         if status == v2.WAITING:
-            self._next = max(self._next, index + 1)
+            self._next_index = max(self._next_index, index + 1)
             self._table.add(self, exists=bool(body[0]))
         else:
-            event_index, _, _, json = _unpack(body)
-            self._send_unlisted(event_index, json)
+            event_index, _, _, json = _unpack_event(body)
+            self._send_unregistered(event_index, json)
 
     def on_event(self, index: int, json: bytes) -> None:
-        if index < self._next:
+        if index < self._next_index:
             return
-        exchange = self._http.exchange
+        exchange = self._http_request.exchange
         if self._stream and len(json) <= PIECE_BYTES and exchange.writable:
-            self._next = index + 1
+            self._next_index = index + 1
             exchange.write(json)
         else:
             self._table.discard(self)
-            self._send_unlisted(index, json)
+            self._send_unregistered(index, json)
 
-    def _send_unlisted(self, index: int, json: bytes) -> None:
-        self._next = index + 1
-        self._table.responder.bodies.write(self._http.exchange, json, self.resume if self._stream else self._finish)
+    def _send_unregistered(self, index: int, json: bytes) -> None:
+        self._next_index = index + 1
+        self._table.responder.bodies.write(
+            self._http_request.exchange, json, self.resume if self._stream else self._finish
+        )
 
     def stop(self, _status: Status) -> None:
         """Clients repeat a watch after an empty body."""
-        if self._http.exchange.on_writable is not None:  # it may have only part of an event
-            self._http.exchange.abort()
+        if self._http_request.exchange.on_writable is not None:  # it may have only part of an event
+            self._http_request.exchange.abort()
         elif self._is_started:
             self._finish()
 
     def _finish(self) -> None:
-        self._forget()
-        self._http.exchange.finish()
+        self._unregister()
+        self._http_request.exchange.finish()
 
-    def _forget(self) -> None:
+    def _unregister(self) -> None:
         streams = self._table.calls.member.streams
         if self in streams:
             del streams[self]
@@ -184,6 +186,6 @@ class _Watch:
             self._table.discard(self)
 
 
-def _unpack(event: bytes) -> tuple[int, int, bytes, bytes]:
+def _unpack_event(event: bytes) -> tuple[int, int, bytes, bytes]:
     index, flags, path_bytes = EVENT.unpack_from(event)
     return index, flags, event[EVENT.size : EVENT.size + path_bytes], event[EVENT.size + path_bytes :]

@@ -31,7 +31,7 @@ from kvorum.wire.server_calls import ServerStream
 FRAGMENT_SLACK_BYTES: Final = 512 << 10
 """etcd's allowance for gRPC overhead on top of the request limit (WE14)."""
 
-MAX_OWED_BYTES: Final = 64 << 20
+MAX_RETAINED_BYTES: Final = 64 << 20
 """Limit on replies retained for slow streams; above it the events are fetched from the watch process again."""
 
 READ_AHEAD_BYTES: Final = 6 << 20
@@ -39,7 +39,7 @@ READ_AHEAD_STREAMS: Final = 4
 """How many streams may queue history before pausing, and how much each. One history slice exceeds the high-water mark,
 and a pause discards the next slice, which is already being read."""
 
-MIN_ENDED_TICKS: Final = 64
+MIN_STALE_TICKS: Final = 64
 
 MAX_ID_FIELD_BYTES: Final = 11
 """A watch id's field at its longest (a negative id)."""
@@ -48,7 +48,7 @@ MAX_ID_FIELD_BYTES: Final = 11
 _EVENTS: Final = int(WatchDelivery.EVENTS)
 """The most common item: ints compare faster than enum members."""
 
-Answered = Callable[[Any, int], None]
+MarkerCallback = Callable[[Any, int], None]
 """Called with (subject, revision) when a create or marker request completes."""
 
 
@@ -76,12 +76,12 @@ class Deliveries:
         self.watches = 0
         self.events = 0
         """Events sent to clients."""
-        self.complete = 0
+        self.delivered_revision = 0
         """The revision up to which all live registrations have received their events."""
-        self.with_users = False
+        self.auth_enabled = False
         """Whether authentication was enabled at the marker being processed."""
-        self.max_owed_bytes = MAX_OWED_BYTES
-        self.owed_bytes = 0
+        self.max_retained_bytes = MAX_RETAINED_BYTES
+        self.retained_bytes = 0
         """Size of the replies retained for streams that accepted them for only some of their watches."""
         self._send = send
         self._call_soon = call_soon
@@ -93,13 +93,13 @@ class Deliveries:
         self._next_handle = 1
         self._registrations: dict[int, Registration] = {}
         self._groups: dict[int, SharedWatch] = {}
-        self._asked: deque[tuple[Answered, Any]] = deque()
+        self._pending_markers: deque[tuple[MarkerCallback, Any]] = deque()
         self._items: list[bytes] = []
         self._reading_ahead: set[ServerStream] = set()
         self._flush_armed = False
         self._ticks: list[tuple[float, int, Any]] = []
         self._tick_number = 0
-        self._ended_ticks = 0
+        self._stale_ticks = 0
         self._timer: Timer | None = None
         self._timer_due_s = 0.0
 
@@ -109,24 +109,25 @@ class Deliveries:
 
     # requests from the streams
 
-    def ask(self, answered: Answered, subject: object) -> None:
-        """Calls `answered(subject, revision)` in request order, with a store revision read after this call."""
-        self._asked.append((answered, subject))
-        self._push(MARKER_REQUEST)
+    def request_marker(self, on_marker: MarkerCallback, subject: object) -> None:
+        """Calls `on_marker(subject, revision)` in request order, with a store revision read after this call."""
+        self._pending_markers.append((on_marker, subject))
+        self._queue_request(MARKER_REQUEST)
 
-    def register(self, registration: Registration, answered: Answered, subject: object) -> None:
-        """Registers under a new handle from `registration.next` (0: from now). Completes like `ask`."""
+    def register(self, registration: Registration, on_marker: MarkerCallback, subject: object) -> None:
+        """Registers under a new handle from `registration.next_revision` (0: from now). Completes like
+        `request_marker`."""
         handle = registration.handle = self._next_handle
         self._next_handle = handle + 1
         self._registrations[handle] = registration
-        self._asked.append((answered, subject))
+        self._pending_markers.append((on_marker, subject))
         key, range_end, flags = registration.spec
-        self._push(encode_create(Create(handle, key, range_end, registration.next, flags)))
+        self._queue_request(encode_create(Create(handle, key, range_end, registration.next_revision, flags)))
 
     def unregister(self, registration: Registration) -> None:
         """Cancels the registration's handle."""
         del self._registrations[registration.handle]
-        self._push(encode_cancel(registration.handle))
+        self._queue_request(encode_cancel(registration.handle))
         registration.handle = 0
 
     def leave_group(self, registration: Registration) -> None:
@@ -134,25 +135,25 @@ class Deliveries:
         group = registration.group
         assert group is not None
         group.remove(registration)
-        if not group.of_stream:
+        if not group.by_stream:
             del self._groups[group.number]
 
-    def owe(self, reply: Reply) -> bool:
+    def retain_reply(self, reply: Reply) -> bool:
         """Retains a partly sent reply if the limit allows. A reply shared by several streams counts once."""
         if not reply.holders:
-            if self.owed_bytes + reply.size_bytes > self.max_owed_bytes:
+            if self.retained_bytes + reply.size_bytes > self.max_retained_bytes:
                 return False
-            self.owed_bytes += reply.size_bytes
+            self.retained_bytes += reply.size_bytes
         reply.holders += 1
         return True
 
-    def settle(self, reply: Reply) -> None:
+    def release_reply(self, reply: Reply) -> None:
         """Releases a stream's reference to a retained reply."""
         reply.holders -= 1
         if not reply.holders:
-            self.owed_bytes -= reply.size_bytes
+            self.retained_bytes -= reply.size_bytes
 
-    def _push(self, item: bytes) -> None:
+    def _queue_request(self, item: bytes) -> None:
         self._items.append(item)
         if not self._flush_armed:
             self._flush_armed = True
@@ -169,85 +170,85 @@ class Deliveries:
     def close(self) -> None:
         """Drops the pending requests and timers, after all streams were closed."""
         self._items.clear()
-        self._asked.clear()
+        self._pending_markers.clear()
         self._ticks.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     # deliveries from the watch process
 
-    def on_deliveries(self, data: bytes, *, is_alone: bool, at: int = HEADER_BYTES) -> None:
-        """Handles a DELIVERIES frame; the caller then flushes once. `is_alone`: no other frame arrived with it."""
+    def on_deliveries(self, data: bytes, *, is_only_frame: bool, offset: int = HEADER_BYTES) -> None:
+        """Handles a DELIVERIES frame; the caller then flushes once. `is_only_frame`: no other frame arrived with it."""
         total = len(data)
-        lone_bytes = total - at - ITEM_BYTES if is_alone else -1
+        single_item_bytes = total - offset - ITEM_BYTES if is_only_frame else -1
         unpack = ITEM.unpack_from
-        while at < total:
-            item, count, events, size, revision = unpack(data, at)
-            at += ITEM_BYTES
-            end = at + size
+        while offset < total:
+            item, count, events, size, revision = unpack(data, offset)
+            offset += ITEM_BYTES
+            end = offset + size
             if item == _EVENTS:
-                self._on_events(data, at, end, count, events, revision, size == lone_bytes)
+                self._on_events(data, offset, end, count, events, revision, size == single_item_bytes)
             elif item == WatchDelivery.COMPLETED:
-                self.complete = revision
-                self.with_users = events == 1
-                asked = self._asked
+                self.delivered_revision = revision
+                self.auth_enabled = events == 1
+                pending = self._pending_markers
                 for _ in range(count):
-                    answered, subject = asked.popleft()
-                    answered(subject, revision)
+                    on_marker, subject = pending.popleft()
+                    on_marker(subject, revision)
             elif item == WatchDelivery.LIVE:
-                handle, group_number = PAIR.unpack_from(data, at)
+                handle, group_number = PAIR.unpack_from(data, offset)
                 self._on_live(handle, group_number, revision)
             elif item == WatchDelivery.CAUGHT_UP:
-                self._on_caught_up(data, at, end, count, events, revision)
+                self._on_caught_up(data, offset, end, count, events, revision)
             elif item == WatchDelivery.BEHIND:
                 self._on_behind()
             elif item == WatchDelivery.FAILED:
-                registration = self._registrations.get(int.from_bytes(data[at : at + 8], "little"))
+                registration = self._registrations.get(int.from_bytes(data[offset : offset + 8], "little"))
                 if registration is not None:  # the client resumes all its watches, at another member if it has one
-                    registration.stream.end(Code.UNAVAILABLE, data[at + 8 : end].decode())
+                    registration.stream.end(Code.UNAVAILABLE, data[offset + 8 : end].decode())
             else:
                 assert item == WatchDelivery.COMPACTED, f"watch delivered an item {item}"
-                handle = int.from_bytes(data[at:end], "little")
+                handle = int.from_bytes(data[offset:end], "little")
                 registration = self._registrations.pop(handle, None)
                 if registration is not None:
                     registration.stream.on_compacted(registration, revision)
-            at = end
+            offset = end
 
     def _on_events(
-        self, data: bytes, at: int, end: int, count: int, number: int, revision: int, is_alone: bool
+        self, data: bytes, offset: int, end: int, count: int, event_count: int, revision: int, is_only_item: bool
     ) -> None:
         """Events of one revision for `count` groups."""
-        self.complete = revision - 1
-        body_at = at + 8 * count
-        numbers = struct.unpack_from(f"<{count}Q", data, at)
+        self.delivered_revision = revision - 1
+        body_at = offset + 8 * count
+        numbers = struct.unpack_from(f"<{count}Q", data, offset)
         events = data[body_at:end]
         header = self.header(revision)
-        whole: Reply | None = None
-        cut: Reply | None = None
+        unfragmented: Reply | None = None
+        fragmented: Reply | None = None
         for group_number in numbers:
             group = self._groups.get(group_number)
             if group is None:
                 continue
             if group.is_fragmented:
-                reply = cut = cut or self._reply(header, events, number, fragment=True)
+                reply = fragmented = fragmented or self._build_reply(header, events, event_count, fragment=True)
             else:
-                reply = whole = whole or self._reply(header, events, number, fragment=False)
-            self.events += number * group.watches
-            full = group.deliver(reply, revision, is_alone=is_alone)
-            for stream, given in full:
-                stream.pause(given)
+                reply = unfragmented = unfragmented or self._build_reply(header, events, event_count, fragment=False)
+            self.events += event_count * group.watch_count
+            blocked = group.deliver(reply, revision, is_only_delivery=is_only_item)
+            for stream, sent_count in blocked:
+                stream.pause(sent_count)
 
-    def _reply(self, header: bytes, events: bytes, number: int, *, fragment: bool) -> Reply:
+    def _build_reply(self, header: bytes, events: bytes, event_count: int, *, fragment: bool) -> Reply:
         limit_bytes = self._fragment_bytes
-        if fragment and number > 1 and len(events) + len(header) + MAX_ID_FIELD_BYTES >= limit_bytes:
-            return Reply(header, split_events(events, len(header) + MAX_ID_FIELD_BYTES, limit_bytes), number)
-        return Reply(header, (events,), number)
+        if fragment and event_count > 1 and len(events) + len(header) + MAX_ID_FIELD_BYTES >= limit_bytes:
+            return Reply(header, split_events(events, len(header) + MAX_ID_FIELD_BYTES, limit_bytes), event_count)
+        return Reply(header, (events,), event_count)
 
-    def _on_caught_up(self, data: bytes, at: int, end: int, count: int, number: int, served: int) -> None:
+    def _on_caught_up(self, data: bytes, offset: int, end: int, count: int, event_count: int, served: int) -> None:
         """Past events for `count` registrations; the header's revision is the store's (WE2)."""
-        current, *handles = struct.unpack_from(f"<{count + 1}Q", data, at)
-        self.complete = current
-        events = data[at + 8 + 8 * count : end]
+        current, *handles = struct.unpack_from(f"<{count + 1}Q", data, offset)
+        self.delivered_revision = current
+        events = data[offset + 8 + 8 * count : end]
         header = self.header(current)
         replies: list[Reply | None] = [None, None]
         for handle in handles:
@@ -257,27 +258,27 @@ class Deliveries:
             fragment = registration.spec[2] & FRAGMENT != 0
             reply = replies[fragment]
             if reply is None:
-                reply = replies[fragment] = self._reply(header, events, number, fragment=fragment)
-            self.events += number * len(registration.watches)
-            given = registration.give(reply, served)
-            if given is None and registration.wire.writable:
+                reply = replies[fragment] = self._build_reply(header, events, event_count, fragment=fragment)
+            self.events += event_count * len(registration.watches)
+            sent_count = registration.send_reply(reply, served)
+            if sent_count is None and registration.wire.writable:
                 continue
-            if given is None and self._may_read_ahead(registration.wire):
+            if sent_count is None and self._may_read_ahead(registration.wire):
                 registration.stream.delay_progress()
             else:
-                registration.stream.pause(given)
+                registration.stream.pause(sent_count)
 
     def _may_read_ahead(self, wire: ReplyStream) -> bool:
         if not isinstance(wire, ServerStream) or wire.buffered_bytes >= READ_AHEAD_BYTES:
             return False
-        streams = {wire, *(one for one in self._reading_ahead if one.buffered_bytes)}
+        streams = {wire, *(stream for stream in self._reading_ahead if stream.buffered_bytes)}
         if len(streams) > READ_AHEAD_STREAMS:
             return False
         self._reading_ahead = streams
         return True
 
     def _on_live(self, handle: int, group_number: int, next_revision: int) -> None:
-        self.complete = next_revision - 1
+        self.delivered_revision = next_revision - 1
         registration = self._registrations.get(handle)
         if registration is None:
             return
@@ -286,13 +287,13 @@ class Deliveries:
         group = self._groups.get(group_number)
         if group is None:
             group = self._groups[group_number] = SharedWatch(group_number, registration.spec)
-        first = group.of_stream.get(stream)
+        first = group.by_stream.get(stream)
         if first is None:
             group.add(registration)
-            stream.live += 1
+            stream.live_registrations += 1
         else:
             group.merge(first, registration)
-            stream.absorbed(registration)
+            stream.on_merged(registration)
             self.unregister(registration)
         stream.check_caught_up()
 
@@ -300,7 +301,7 @@ class Deliveries:
         """All live registrations fall behind; each catches up from its position under the same handle."""
         groups, self._groups = self._groups, {}
         for group in groups.values():
-            for registration in group.of_stream.values():
+            for registration in group.by_stream.values():
                 registration.stream.fall_behind(registration)
 
     # the timers of progress_notify
@@ -309,23 +310,23 @@ class Deliveries:
         """An interval for one stream: up to 10% longer at random, so that streams do not tick together (WP1)."""
         return self._progress_interval_s * (1 + self._random() / 10)
 
-    def tick_later(self, stream: Any) -> None:
+    def schedule_tick(self, stream: Any) -> None:
         """Schedules `stream.on_tick()` at the next multiple of the interval since the stream opened."""
         interval_s = stream.interval_s
         intervals = (self.now() - stream.opened_s) // interval_s + 1
         self._tick_number += 1
         heappush(self._ticks, (stream.opened_s + intervals * interval_s, self._tick_number, stream))
-        self._arm()
+        self._arm_timer()
 
-    def tick_dropped(self) -> None:
+    def on_tick_cancelled(self) -> None:
         """A stream with a pending tick has closed. It is removed at that tick, or once half the entries are stale."""
-        self._ended_ticks += 1
-        if self._ended_ticks > MIN_ENDED_TICKS and self._ended_ticks * 2 > len(self._ticks):
+        self._stale_ticks += 1
+        if self._stale_ticks > MIN_STALE_TICKS and self._stale_ticks * 2 > len(self._ticks):
             self._ticks = [tick for tick in self._ticks if not tick[2].ended]
             heapify(self._ticks)
-            self._ended_ticks = 0
+            self._stale_ticks = 0
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         """One timer, for the earliest tick."""
         if not self._ticks:
             return
@@ -343,10 +344,10 @@ class Deliveries:
         while self._ticks and self._ticks[0][0] <= now_s:
             stream = heappop(self._ticks)[2]
             if stream.closed:
-                self._ended_ticks -= 1
+                self._stale_ticks -= 1
             else:
                 stream.on_tick()
-        self._arm()
+        self._arm_timer()
 
     def state(self) -> dict[str, int]:
         """Counters for /metrics."""

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.errors import CODE_NAMES, Code, Status, unmarshal_error
-from kvorum.node.front.member import ANYONE, WATCH, AnyHead, Caller, admitted, identify, permit
+from kvorum.node.front.member import ANONYMOUS, WATCH, Caller, CallHeaders, admit_stream, authorize, resolve_user
 from kvorum.node.front.watch.deliveries import Deliveries
-from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, Spec, WatchState
+from kvorum.node.front.watch.groups import NO_MARK, ClientWatch, Registration, WatchSpec, WatchState
 from kvorum.node.links.requests import Op
 from kvorum.node.links.watches import FRAGMENT, NODELETE, NOPUT, PREV
 from kvorum.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
@@ -37,26 +37,26 @@ MAX_PENDING_BYTES: Final = 1 << 20
 """Limits on a stream's pending requests and their bytes; at either, the stream is no longer read."""
 
 
-class _Held:
-    """A queued request. For a create, `refusal` is why it was denied and `is_allowed` means that apply authorized
+class _QueuedRequest:
+    """A queued request. For a create, `rejection` is why it was denied and `is_allowed` means that apply authorized
     it."""
 
-    __slots__ = ("is_allowed", "refusal", "request", "size_bytes", "waits")
+    __slots__ = ("awaits_permission", "is_allowed", "rejection", "request", "size_bytes")
 
-    def __init__(self, request: WatchRequest, size_bytes: int, waits: bool) -> None:
+    def __init__(self, request: WatchRequest, size_bytes: int, awaits_permission: bool) -> None:
         self.request = request
         self.size_bytes = size_bytes
-        self.waits = waits
-        self.refusal = ""
+        self.awaits_permission = awaits_permission
+        self.rejection = ""
         self.is_allowed = False
 
 
-def reason(code: int, text: str) -> str:
+def format_cancel_reason(code: int, text: str) -> str:
     """Formats a cancel reason like a grpc-go error (W25, W26)."""
     return f"rpc error: code = {CODE_NAMES.get(code, code)} desc = {text}"
 
 
-CHANGED_MEANWHILE: Final = reason(*errors.AUTH_OLD_REVISION)
+AUTH_CHANGED_REASON: Final = format_cancel_reason(*errors.AUTH_OLD_REVISION)
 """For a create that raced with enabling authentication; clients retry on this error (A19)."""
 
 
@@ -70,30 +70,30 @@ class WatchStream:
         self._deliveries = deliveries
         self._wire = wire
         self._caller = caller
-        self._line: deque[_Held] | None = None
-        self.ended = False
+        self._queue: deque[_QueuedRequest] | None = None
+        self.closed = False
         self.paused = False
         """Whether the stream is full and its registrations are parked."""
         self.opened_s = deliveries.now()
         self.interval_s = deliveries.progress_interval_s()
         self.watches: dict[int, ClientWatch] = {}
         self.registrations: dict[Registration, None] = {}
-        """Registrations that are not parked: asked, behind or live."""
+        """Registrations that are not parked: pending, behind or live."""
         self.parked: dict[Registration, None] = {}
-        self._owed: dict[Registration, None] = {}
-        """Parked registrations that are owed a reply, oldest first."""
-        self.live = 0
+        self._pending_replies: dict[Registration, None] = {}
+        """Parked registrations with a pending reply, oldest first."""
+        self.live_registrations = 0
         """The number of live registrations."""
-        self._dead = 0
+        self._compacted_watches = 0
         """Watches cancelled by compaction whose IDs are still reserved (W15, W16)."""
         self._next_id = 0
         self._progress_from = 0
         """No progress is reported below this revision, at which a watch starts (WP4)."""
-        self._progress_owed = 0
-        """Progress requests that are answered once the watches have caught up after a pause (WP9)."""
+        self._delayed_progress_requests = 0
+        """Progress requests that get their response once the watches have caught up after a pause (WP9)."""
         self._was_paused = False
         """Whether flow control is why watches are behind."""
-        self._notified: dict[ClientWatch, None] = {}
+        self._progress_notify_watches: dict[ClientWatch, None] = {}
         self._ticking = False
         self._notifying = False
         self._pending = 0
@@ -109,12 +109,12 @@ class WatchStream:
 
     def on_message(self, message: bytes) -> None:
         """Handles a WatchRequest; an empty one is ignored (W19)."""
-        if self.ended:
+        if self.closed:
             return
         try:
             request = WatchRequest.FromString(message)
         except DecodeError as error:
-            self._deliveries.member.count_stream_end(WATCH, CancelReason.FAULT)
+            self._deliveries.member.count_stream_failure(WATCH, CancelReason.FAULT)
             self.end(*unmarshal_error(error))
             return
         is_create = request.HasField("create_request")
@@ -122,10 +122,10 @@ class WatchStream:
         if is_create and calls.rejection is not None and not self.is_operator:
             self.end(*calls.rejection)  # clients retry a stream, but no create
             return
-        if self._line or (is_create and calls.with_users):
-            self._hold(request, len(message), is_create)
+        if self._queue or (is_create and calls.auth_enabled):
+            self._queue_for_permission(request, len(message), is_create)
         else:
-            self._take(request, len(message))
+            self._handle_request(request, len(message))
         if self._reading and self._is_full():
             self._reading = False
             self._wire.pause_reading()
@@ -135,71 +135,71 @@ class WatchStream:
 
     def on_cancel(self, reason: CancelReason | None) -> None:
         """The client cancelled the stream or disconnected."""
-        if not self.ended:
-            self._deliveries.member.count_stream_end(WATCH, reason)
+        if not self.closed:
+            self._deliveries.member.count_stream_failure(WATCH, reason)
             self._close()
 
     def on_writable(self) -> None:
         """The stream is writable again: resumes each watch at its position."""
-        if self.ended:
+        if self.closed:
             return
         if self.paused:
             self._resume()
-        self._read_on()
+        self._maybe_resume_reading()
 
     # requests
 
-    def _take(self, request: WatchRequest, size_bytes: int, *, is_allowed: bool = False) -> None:
+    def _handle_request(self, request: WatchRequest, size_bytes: int, *, is_allowed: bool = False) -> None:
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             self._create(request.create_request, size_bytes, is_allowed)
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id, size_bytes)
         elif kind == "progress_request":
-            self._ask(self._on_progress, None, size_bytes)
+            self._request_marker(self._on_progress, None, size_bytes)
 
-    def _hold(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
+    def _queue_for_permission(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
         """With authentication enabled, queues a create and all later requests until apply has authorized its range."""
-        if self._line is None:
-            self._line = deque()
-        held = _Held(request, size_bytes, is_create)
-        self._line.append(held)
-        self._count(size_bytes)
+        if self._queue is None:
+            self._queue = deque()
+        queued = _QueuedRequest(request, size_bytes, is_create)
+        self._queue.append(queued)
+        self._add_pending(size_bytes)
         if is_create:
-            identify(self._deliveries.member, self._caller, lambda user: self._ask_permission(held, user))
+            resolve_user(self._deliveries.member, self._caller, lambda user: self._request_permission(queued, user))
 
-    def _ask_permission(self, held: _Held, user: bytes) -> None:
-        held.is_allowed = self._deliveries.member.calls.with_users  # otherwise no check is made
-        create = held.request.create_request
-        asked = RangeRequest(key=create.key or b"\0", range_end=create.range_end).SerializeToString()
-        permit(
+    def _request_permission(self, queued: _QueuedRequest, user: bytes) -> None:
+        queued.is_allowed = self._deliveries.member.calls.auth_enabled  # otherwise no check is made
+        create = queued.request.create_request
+        range_request = RangeRequest(key=create.key or b"\0", range_end=create.range_end).SerializeToString()
+        authorize(
             self._deliveries.member,
             user,
             Op.IS_ROOT if self.is_operator else Op.MAY_READ,
-            asked,
-            lambda: self._on_permission(held, ""),
-            lambda code, text: self._on_denied(held, code, text),
+            range_request,
+            lambda: self._on_permission(queued, ""),
+            lambda code, text: self._on_denied(queued, code, text),
         )
 
-    def _on_denied(self, held: _Held, code: int, text: str) -> None:
+    def _on_denied(self, queued: _QueuedRequest, code: int, text: str) -> None:
         if code == Code.UNAVAILABLE:  # the check failed, say in an election: clients retry a stream, but no create
             self.end(code, text)
         else:
-            self._on_permission(held, reason(code, text))
+            self._on_permission(queued, format_cancel_reason(code, text))
 
-    def _on_permission(self, held: _Held, refusal: str) -> None:
-        held.waits = False
-        held.refusal = refusal
-        line = self._line
-        while line and not line[0].waits and not self.ended:
-            first = line.popleft()
+    def _on_permission(self, queued: _QueuedRequest, rejection: str) -> None:
+        queued.awaits_permission = False
+        queued.rejection = rejection
+        queue = self._queue
+        while queue and not queue[0].awaits_permission and not self.closed:
+            first = queue.popleft()
             self._pending -= 1
             self._pending_bytes -= first.size_bytes
-            if first.refusal:
-                self._ask(self._on_refused, first.refusal, first.size_bytes)
+            if first.rejection:
+                self._request_marker(self._on_rejected, first.rejection, first.size_bytes)
             else:
-                self._take(first.request, first.size_bytes, is_allowed=first.is_allowed)
-        self._read_on()
+                self._handle_request(first.request, first.size_bytes, is_allowed=first.is_allowed)
+        self._maybe_resume_reading()
 
     def _create(self, request: WatchCreateRequest, size_bytes: int, is_allowed: bool) -> None:
         """`is_allowed`: apply has confirmed that the caller may read the range."""
@@ -215,7 +215,7 @@ class WatchStream:
             reason = DUPLICATE_ID
         else:
             if not watch_id:
-                watch_id = self._free_id()
+                watch_id = self._allocate_id()
             flags = (PREV if request.prev_kv else 0) | (FRAGMENT if request.fragment else 0)
             if request.filters:
                 flags |= NOPUT if WatchCreateRequest.NOPUT in request.filters else 0
@@ -224,16 +224,16 @@ class WatchStream:
             self.watches[watch_id] = watch
             self._deliveries.watches += 1
             if request.progress_notify:
-                self._notified[watch] = None
-                self._tick_later()
+                self._progress_notify_watches[watch] = None
+                self._schedule_tick()
             registration = Registration(self, self._wire, (key, range_end, flags), start)
             registration.add(watch)
-            self._count(size_bytes)
+            self._add_pending(size_bytes)
             self._register(registration, self._on_created, (watch, registration, size_bytes, is_allowed))
             return
-        self._ask(self._on_refused, reason, size_bytes)
+        self._request_marker(self._on_rejected, reason, size_bytes)
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         """The next automatic id: a counter of the stream's own that skips ids in use (W3)."""
         while self._next_id in self.watches:
             self._next_id += 1
@@ -245,61 +245,61 @@ class WatchStream:
         watch = self.watches.get(watch_id)
         if watch is None:
             return  # cancelling an unknown ID gets no response (W18)
-        self._forget(watch)
-        self._ask(self._on_canceled, watch.id_field, size_bytes)
+        self._remove_watch(watch)
+        self._request_marker(self._on_canceled, watch.id_field, size_bytes)
 
-    def _forget(self, watch: ClientWatch) -> None:
+    def _remove_watch(self, watch: ClientWatch) -> None:
         del self.watches[watch.watch_id]
         self._deliveries.watches -= 1
-        self._notified.pop(watch, None)
+        self._progress_notify_watches.pop(watch, None)
         registration = watch.registration
         if registration is None:
-            self._dead -= 1
+            self._compacted_watches -= 1
         elif len(registration.watches) == 1:
-            self._drop(registration)
+            self._drop_registration(registration)
             registration.discard(watch)
         elif registration.group is not None:
             registration.group.discard(registration, watch)
         else:
             registration.discard(watch)
 
-    def _ask(self, answered: Any, subject: object, size_bytes: int) -> None:
-        self._count(size_bytes)
-        self._deliveries.ask(answered, (subject, size_bytes))
+    def _request_marker(self, on_marker: Any, subject: object, size_bytes: int) -> None:
+        self._add_pending(size_bytes)
+        self._deliveries.request_marker(on_marker, (subject, size_bytes))
 
-    def _count(self, size_bytes: int) -> None:
+    def _add_pending(self, size_bytes: int) -> None:
         self._pending += 1
         self._pending_bytes += size_bytes
 
     def _is_full(self) -> bool:
         return self._pending >= MAX_PENDING or self._pending_bytes >= MAX_PENDING_BYTES or not self._wire.writable
 
-    def _settle(self, size_bytes: int) -> None:
+    def _complete_pending(self, size_bytes: int) -> None:
         """Accounts for a completed request."""
         self._pending -= 1
         self._pending_bytes -= size_bytes
-        self._read_on()
+        self._maybe_resume_reading()
 
-    def _read_on(self) -> None:
-        if not self._reading and not self.ended and not self._is_full() and self._pending <= MAX_PENDING // 2:
+    def _maybe_resume_reading(self) -> None:
+        if not self._reading and not self.closed and not self._is_full() and self._pending <= MAX_PENDING // 2:
             self._reading = True
             self._wire.resume_reading()
 
     # responses at a marker
 
     def _on_created(self, subject: tuple[ClientWatch, Registration, int, bool], revision: int) -> None:
-        if self.ended:
+        if self.closed:
             return
         watch, registration, size_bytes, is_allowed = subject
-        if self._deliveries.with_users and not is_allowed and watch.registration is registration:
-            self._forget(watch)
-            self._on_refused((CHANGED_MEANWHILE, size_bytes), revision)
+        if self._deliveries.auth_enabled and not is_allowed and watch.registration is registration:
+            self._remove_watch(watch)
+            self._on_rejected((AUTH_CHANGED_REASON, size_bytes), revision)
             return
-        if registration.next == 0:
-            registration.next = revision + 1
+        if registration.next_revision == 0:
+            registration.next_revision = revision + 1
         self._wire.send(self._deliveries.header(revision) + watch.id_field + CREATED)
         self._on_registered(registration, revision)
-        self._settle(size_bytes)
+        self._complete_pending(size_bytes)
 
     def _on_registered(self, registration: Registration, _revision: int) -> None:
         """Events may arrive from now on, unless the watch was cancelled meanwhile."""
@@ -308,38 +308,38 @@ class WatchStream:
             if self.paused:
                 self._park(registration)
 
-    def _on_refused(self, subject: tuple[str, int], revision: int) -> None:
-        if not self.ended:
+    def _on_rejected(self, subject: tuple[str, int], revision: int) -> None:
+        if not self.closed:
             self._wire.send(refused(self._deliveries.header(revision), subject[0]))
-            self._settle(subject[1])
+            self._complete_pending(subject[1])
 
     def _on_canceled(self, subject: tuple[bytes, int], revision: int) -> None:
-        if not self.ended:
+        if not self.closed:
             self._wire.send(self._deliveries.header(revision) + subject[0] + CANCELED)
             self.check_caught_up()
-            self._settle(subject[1])
+            self._complete_pending(subject[1])
 
     def _on_progress(self, subject: tuple[None, int], revision: int) -> None:
         """Reports progress only if all watches are synced up to `revision` (WP6)."""
-        if self.ended:
+        if self.closed:
             return
         if self._was_paused:
-            self._progress_owed = min(self._progress_owed + 1, MAX_PENDING)
+            self._delayed_progress_requests = min(self._delayed_progress_requests + 1, MAX_PENDING)
             self.check_caught_up()
         else:
             self._send_progress(revision, 1)
-        self._settle(subject[1])
+        self._complete_pending(subject[1])
 
     def delay_progress(self) -> None:
-        """The stream is full: progress requests are answered once its watches have caught up (WP9)."""
+        """The stream is full: progress requests get their response once its watches have caught up (WP9)."""
         self._was_paused = True
 
     def check_caught_up(self) -> None:
         """Sends the progress replies that a pause has delayed, if all watches are live again."""
-        if self._was_paused and not self.parked and self.live == len(self.registrations):
+        if self._was_paused and not self.parked and self.live_registrations == len(self.registrations):
             self._was_paused = False
-            owed, self._progress_owed = self._progress_owed, 0
-            self._send_progress(self._deliveries.complete, owed)
+            delayed, self._delayed_progress_requests = self._delayed_progress_requests, 0
+            self._send_progress(self._deliveries.delivered_revision, delayed)
 
     def _send_progress(self, revision: int, replies: int) -> None:
         """Also to a full stream: its requests are not read meanwhile, which bounds these replies."""
@@ -349,39 +349,39 @@ class WatchStream:
 
     def _is_synced(self, revision: int) -> bool:
         return (
-            self.live == len(self.registrations)
+            self.live_registrations == len(self.registrations)
             and not self.parked
-            and not self._dead
+            and not self._compacted_watches
             and revision >= self._progress_from
         )
 
     # the timer of progress_notify
 
-    def _tick_later(self) -> None:
+    def _schedule_tick(self) -> None:
         if not self._ticking:
             self._ticking = True
-            self._deliveries.tick_later(self)
+            self._deliveries.schedule_tick(self)
 
     def on_tick(self) -> None:
         """Requests progress for the watches that had no event in the last interval (WP3)."""
         self._ticking = False
-        if self.ended or not self._notified:
+        if self.closed or not self._progress_notify_watches:
             return
-        self._tick_later()
+        self._schedule_tick()
         due: list[ClientWatch] = []
-        for watch in self._notified:
+        for watch in self._progress_notify_watches:
             registration = watch.registration
             if registration is not None:
-                if registration.last_event == watch.mark:
+                if registration.last_event == watch.event_at_last_tick:
                     due.append(watch)
-                watch.mark = registration.last_event
+                watch.event_at_last_tick = registration.last_event
         if due and not self._notifying:
             self._notifying = True
-            self._deliveries.ask(self._on_notify, due)
+            self._deliveries.request_marker(self._send_progress_notifications, due)
 
-    def _on_notify(self, due: list[ClientWatch], revision: int) -> None:
+    def _send_progress_notifications(self, due: list[ClientWatch], revision: int) -> None:
         self._notifying = False
-        if self.ended:
+        if self.closed:
             return
         header = self._deliveries.header(revision)
         for watch in due:
@@ -393,15 +393,15 @@ class WatchStream:
 
     # registrations
 
-    def _register(self, registration: Registration, answered: Any, subject: object) -> None:
-        registration.state = WatchState.ASKED
+    def _register(self, registration: Registration, on_marker: Any, subject: object) -> None:
+        registration.state = WatchState.PENDING
         self.registrations[registration] = None
-        self._deliveries.register(registration, answered, subject)
+        self._deliveries.register(registration, on_marker, subject)
 
-    def _drop(self, registration: Registration) -> None:
+    def _drop_registration(self, registration: Registration) -> None:
         """Removes a registration in any state."""
         if registration.state is WatchState.PARKED:
-            self._settle_owed(registration)
+            self._release_pending_reply(registration)
             del self.parked[registration]
         else:
             self._unregister(registration)
@@ -409,13 +409,13 @@ class WatchStream:
     def _unregister(self, registration: Registration) -> None:
         if registration.state is WatchState.LIVE:
             self._deliveries.leave_group(registration)
-            self.live -= 1
+            self.live_registrations -= 1
         del self.registrations[registration]
         self._deliveries.unregister(registration)
 
     def on_live(self, registration: Registration, next_revision: int) -> None:
         """A registration is about to join its group."""
-        registration.next = next_revision
+        registration.next_revision = next_revision
         for watch in registration.watches.values():
             if watch.start > self._progress_from:
                 self._progress_from = watch.start
@@ -424,77 +424,77 @@ class WatchStream:
         """The registration's group was dissolved."""
         registration.group = None
         registration.state = WatchState.BEHIND
-        registration.next = max(registration.next, self._deliveries.complete + 1)
-        self.live -= 1
+        registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)
+        self.live_registrations -= 1
 
-    def absorbed(self, registration: Registration) -> None:
+    def on_merged(self, registration: Registration) -> None:
         """The registration was merged into another."""
         del self.registrations[registration]
 
-    def pause(self, given: Registration | None = None) -> None:
+    def pause(self, sent_count: Registration | None = None) -> None:
         """The stream is full: parks its registrations to stop deliveries.
 
-        `given` holds the served watches of a partly served registration.
+        `sent_count` holds the served watches of a partly served registration.
         """
-        if self.ended:
+        if self.closed:
             return
         self.paused = True
-        if given is not None:
-            self.parked[given] = None
-        for registration in [one for one in self.registrations if one.state is not WatchState.ASKED]:
+        if sent_count is not None:
+            self.parked[sent_count] = None
+        for registration in [item for item in self.registrations if item.state is not WatchState.PENDING]:
             self._park(registration)
 
     def _park(self, registration: Registration) -> None:
         if registration.state is WatchState.LIVE:
-            registration.next = max(registration.next, self._deliveries.complete + 1)
+            registration.next_revision = max(registration.next_revision, self._deliveries.delivered_revision + 1)
         self._unregister(registration)
         registration.state = WatchState.PARKED
         self._was_paused = True
         self.parked[registration] = None
-        self._keep(registration)
+        self._retain_pending_reply(registration)
 
-    def _keep(self, registration: Registration) -> None:
-        """Retains the reply that a parked registration is owed, if the limit allows."""
-        if registration.owed is not None:
-            reply = registration.owed[0]
-            if self._deliveries.owe(reply):
+    def _retain_pending_reply(self, registration: Registration) -> None:
+        """Retains the pending reply of a parked registration, if the limit allows."""
+        if registration.pending_reply is not None:
+            reply = registration.pending_reply[0]
+            if self._deliveries.retain_reply(reply):
                 reply.forget_framed()
-                self._owed[registration] = None
+                self._pending_replies[registration] = None
             else:
-                registration.owed = None
+                registration.pending_reply = None
 
-    def _settle_owed(self, registration: Registration) -> None:
-        if self._owed.pop(registration, self) is None:
-            assert registration.owed is not None
-            self._deliveries.settle(registration.owed[0])
-        registration.owed = None
+    def _release_pending_reply(self, registration: Registration) -> None:
+        if self._pending_replies.pop(registration, self) is None:
+            assert registration.pending_reply is not None
+            self._deliveries.release_reply(registration.pending_reply[0])
+        registration.pending_reply = None
 
     def _resume(self) -> None:
-        """Sends the owed replies, then re-registers parked registrations, merging identical ones."""
-        while self._owed:
-            registration = next(iter(self._owed))
-            assert registration.owed is not None
-            reply, revision = registration.owed
-            self._settle_owed(registration)
-            given = registration.give(reply, revision)
-            if given is not None:
-                self.parked[given] = None
-                self._keep(registration)
-            if given is not None or not self._wire.writable:
+        """Sends the pending replies, then re-registers parked registrations, merging identical ones."""
+        while self._pending_replies:
+            registration = next(iter(self._pending_replies))
+            assert registration.pending_reply is not None
+            reply, revision = registration.pending_reply
+            self._release_pending_reply(registration)
+            sent_count = registration.send_reply(reply, revision)
+            if sent_count is not None:
+                self.parked[sent_count] = None
+                self._retain_pending_reply(registration)
+            if sent_count is not None or not self._wire.writable:
                 return
         self.paused = False
         parked, self.parked = self.parked, {}
-        merged: dict[tuple[Spec, int], Registration] = {}
+        merged: dict[tuple[WatchSpec, int], Registration] = {}
         for registration in parked:
-            place = (registration.spec, registration.next)
-            same = merged.get(place)
-            if same is None:
-                merged[place] = registration
-            elif len(same.watches) < len(registration.watches):
-                registration.absorb(same)
-                merged[place] = registration
+            key = (registration.spec, registration.next_revision)
+            existing = merged.get(key)
+            if existing is None:
+                merged[key] = registration
+            elif len(existing.watches) < len(registration.watches):
+                registration.absorb(existing)
+                merged[key] = registration
             else:
-                same.absorb(registration)
+                existing.absorb(registration)
         for registration in merged.values():
             self._register(registration, self._on_registered, registration)
 
@@ -504,31 +504,31 @@ class WatchStream:
         header = self._deliveries.header(0)
         for watch in list(registration.watches.values()):
             registration.discard(watch)
-            watch.mark = NO_MARK
-            self._dead += 1
+            watch.event_at_last_tick = NO_MARK
+            self._compacted_watches += 1
             self._wire.send(canceled_compacted(header, watch.id_field, compacted))
 
     # closing
 
     def end(self, code: int, text: str) -> None:
         """Closes the stream with a status."""
-        if not self.ended:
+        if not self.closed:
             self._close()
             self._wire.end(code, text)
 
     def _close(self) -> None:
-        if self.ended:
+        if self.closed:
             return
-        self.ended = True
+        self.closed = True
         for registration in (*self.registrations, *self.parked):
-            self._drop(registration)
+            self._drop_registration(registration)
             registration.watches.clear()  # break the reference cycle
         if self._ticking:
-            self._deliveries.tick_dropped()
+            self._deliveries.on_tick_cancelled()
         self._deliveries.watches -= len(self.watches)
         self._deliveries.streams.pop(self, None)
         self.watches.clear()
-        self._notified.clear()
+        self._progress_notify_watches.clear()
 
 
 class WatchService:
@@ -537,36 +537,36 @@ class WatchService:
     def __init__(self, deliveries: Deliveries) -> None:
         self.deliveries = deliveries
 
-    def open(self, stream: Any, head: AnyHead) -> WatchStream:
+    def open(self, stream: Any, head: CallHeaders) -> WatchStream:
         """Opens an /etcdserverpb.Watch/Watch stream."""
-        caller = admitted(self.deliveries.member, stream, head)
+        caller = admit_stream(self.deliveries.member, stream, head)
         if caller is not None:
-            return self.begin(stream, caller)
-        handler = WatchStream(self.deliveries, stream, ANYONE)
-        handler.ended = True
+            return self.open_admitted(stream, caller)
+        handler = WatchStream(self.deliveries, stream, ANONYMOUS)
+        handler.closed = True
         return handler
 
-    def open_for_operator(self, stream: Any, head: AnyHead) -> WatchStream:
+    def open_for_operator(self, stream: Any, head: CallHeaders) -> WatchStream:
         """Opens a /kvorum.Operator/Watch stream."""
         handler = self.open(stream, head)
         handler.is_operator = True
         return handler
 
-    def begin(self, stream: ReplyStream, caller: Caller) -> WatchStream:
+    def open_admitted(self, stream: ReplyStream, caller: Caller) -> WatchStream:
         """Opens a stream for an admitted caller."""
         handler = WatchStream(self.deliveries, stream, caller)
         self.deliveries.streams[handler] = None
         return handler
 
-    def end_leaderless(self) -> None:
+    def close_leaderless(self) -> None:
         """Closes `hasleader` streams after too long without a leader (WP11)."""
-        self._end_all(errors.NO_LEADER, [one for one in self.deliveries.streams if one.needs_leader])
+        self._close_all(errors.NO_LEADER, [item for item in self.deliveries.streams if item.needs_leader])
 
-    def end_all(self, status: Status = errors.STOPPED) -> None:
+    def close_all(self, status: Status = errors.STOPPED) -> None:
         """Closes all streams at shutdown or retirement."""
-        self._end_all(status, list(self.deliveries.streams))
+        self._close_all(status, list(self.deliveries.streams))
 
     @staticmethod
-    def _end_all(status: Status, streams: list[Any]) -> None:
+    def _close_all(status: Status, streams: list[Any]) -> None:
         for stream in streams:
             stream.end(Code(status.code), status.message)

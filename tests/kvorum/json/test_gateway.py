@@ -11,7 +11,7 @@ from kvorum.json.call import THREAD_BYTES, metadata_of
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, ROUTES
 from kvorum.methods import JSON_PATHS
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb import rpc_pb2
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader
 from kvorum.runtime.side_thread import RunInThread
@@ -45,7 +45,7 @@ class World:
 
     def begin(self, target: str, *, method: str = "POST", headers: dict[str, str] | None = None) -> FakeExchange:
         exchange = FakeExchange(method, target, headers)
-        request = Access(cors=["http://nobody"]).admit(exchange)
+        request = HttpAccess(cors=["http://nobody"]).admit(exchange)
         assert request is not None
         self.gateway.handle(request)
         return exchange
@@ -88,7 +88,7 @@ def test_a56_a_certificate_s_name_that_is_a_user_elsewhere_is_refused_here(world
         world.names_are_users = names_are_users
         exchange = FakeExchange("POST", "/v3/kv/put")
         exchange.peer_common_name = name
-        request = Access().admit(exchange)
+        request = HttpAccess().admit(exchange)
         assert request is not None
         world.gateway.handle(request)
         exchange.body(b"{}")
@@ -294,7 +294,7 @@ def test_who_waits_with_a_call_hears_that_it_is_gone(world: World, end: str) -> 
     exchange = world.ask("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "1S"})
     sink, token, _, _ = world.put.calls[0]
     told: list[str] = []
-    sink.when_gone(token, lambda: told.append(end))
+    sink.on_abandon(token, lambda: told.append(end))
     if end == "disconnect":
         exchange.disconnect()
     elif end == "deadline":
@@ -354,7 +354,7 @@ def test_every_path_reaches_its_call() -> None:
             message_bytes=MESSAGE_BYTES,
         )
         exchange = FakeExchange("POST", http_path)
-        request = Access().admit(exchange)
+        request = HttpAccess().admit(exchange)
         assert request is not None
         gateway.handle(request)
         exchange.body()

@@ -16,7 +16,7 @@ import pytest
 
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.routes import METHODS, JsonRoute
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from loadtest.harness.launcher import Server
 from tests.fakes import Clock
 from tests.http_fake import FakeExchange, run_inline
@@ -88,7 +88,7 @@ class Ours:
 
     def ask(self, path: str, body: bytes) -> tuple[int | None, bytes, dict[str, str]]:
         exchange = FakeExchange("POST", path)
-        request = Access().admit(exchange)
+        request = HttpAccess().admit(exchange)
         assert request is not None
         self._gateway.handle(request)
         exchange.body(body)

@@ -12,7 +12,7 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, Pong, Tex
 from kvorum.errors import Code
 from kvorum.json.gateway import JsonGateway
 from kvorum.json.socket import CLOSE_WAIT_S, MOST_UNSENT_BYTES, JsonSocket
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
@@ -66,7 +66,7 @@ class World:
         kept = {name: value for name, value in {**HANDSHAKE, **(headers or {})}.items() if value is not None}
         exchange = FakeExchange(method, path, kept)
         exchange.has_body = has_body
-        request = Access().admit(exchange)
+        request = HttpAccess().admit(exchange)
         assert request is not None
         self.gateway.handle(request)
         return exchange

@@ -51,7 +51,7 @@ class World:
         self.peer.shared.http = self.site
         self.peer.started(settings)
 
-    def ask(self, request: Fields, *rest: bytes, end: bool = True, stream_id: int = 1) -> list[Frame]:
+    def query(self, request: Fields, *rest: bytes, end: bool = True, stream_id: int = 1) -> list[Frame]:
         return self.peer.feed(self.peer.headers(stream_id, request, end=end), *rest)
 
     @property
@@ -73,7 +73,7 @@ def world() -> World:
 
 
 def test_a_request_and_its_reply(world: World) -> None:
-    assert world.ask(fields(more=[(b"accept", b"*/*")])) == []
+    assert world.query(fields(more=[(b"accept", b"*/*")])) == []
     exchange = world.exchange
     assert (exchange.method, exchange.target, exchange.peer) == ("GET", "/x?y", "peer")
     assert exchange.headers == [(b"accept", b"*/*"), (b"host", b"a:1")]
@@ -88,7 +88,7 @@ def test_a_request_and_its_reply(world: World) -> None:
 
 
 def test_grpc_is_served_beside_it(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     assert world.peer.echo(3, b"hello") == b"hello"
     world.exchange.respond(404, [], b"no")
     assert world.reply()[1] == b"no"
@@ -101,18 +101,18 @@ def test_without_a_handler_it_is_refused_as_before() -> None:
 
 
 def test_a_host_of_the_request_stands(world: World) -> None:
-    world.ask(fields(more=[(b"host", b"b")]))
+    world.query(fields(more=[(b"host", b"b")]))
     assert world.exchange.headers == [(b"host", b"b")]
 
 
 def test_the_varying_timeout_is_a_header_too(world: World) -> None:
     for number, timeout in enumerate((b"1S", b"2S", b"2S")):
-        world.ask(fields(more=[(b"grpc-timeout", timeout)]), stream_id=2 * number + 1)
+        world.query(fields(more=[(b"grpc-timeout", timeout)]), stream_id=2 * number + 1)
     assert [dict(exchange.headers)[b"grpc-timeout"] for exchange in world.site.exchanges] == [b"1S", b"2S", b"2S"]
 
 
 def test_head_has_no_body(world: World) -> None:
-    world.ask(fields(b"HEAD"))
+    world.query(fields(b"HEAD"))
     world.exchange.respond(200, [], b"hello")
     head, content = world.reply()
     assert (head[b"content-length"], content) == (b"5", b"")
@@ -124,13 +124,13 @@ def test_a_body_arrives_in_order_then_its_end(sizes: list[int]) -> None:
     world.site.read_at_once = True
     parts = [bytes([number + 1]) * size for number, size in enumerate(sizes)]
     octets = b"".join(parts)
-    world.ask(fields(b"POST"), body(1, octets), end=False)
+    world.query(fields(b"POST"), body(1, octets), end=False)
     assert world.site.body == octets
     assert world.site.told[-1] == "end" and world.site.told.count("end") == 1
 
 
 def test_a_body_is_held_until_it_is_wanted(world: World) -> None:
-    assert world.ask(fields(b"POST"), data(1, b"a" * 16_384), data(1, b"b" * 16_384, end=True), end=False) == []
+    assert world.query(fields(b"POST"), data(1, b"a" * 16_384), data(1, b"b" * 16_384, end=True), end=False) == []
     assert world.site.told == []
     assert world.peer.core.unfinished_bytes == 32_768
     world.site.read(world.exchange)
@@ -140,7 +140,7 @@ def test_a_body_is_held_until_it_is_wanted(world: World) -> None:
 
 def test_a_body_that_is_not_wanted_gets_no_more_window() -> None:
     world = World(ServerLimits(stream_window_bytes=WINDOW))
-    answer = world.ask(fields(b"POST"), *[data(1, b"x" * 16_000)] * 4, end=False)
+    answer = world.query(fields(b"POST"), *[data(1, b"x" * 16_000)] * 4, end=False)
     assert answer == []
     answer = world.peer.feed(data(1, b"x" * 16_000))
     assert reset(answer, 1) is ErrorCode.FLOW_CONTROL_ERROR
@@ -150,7 +150,7 @@ def test_a_body_that_is_not_wanted_gets_no_more_window() -> None:
 
 def test_pause_and_resume(world: World) -> None:
     world.site.read_at_once = True
-    world.ask(fields(b"POST"), end=False)
+    world.query(fields(b"POST"), end=False)
     exchange = world.exchange
     exchange.pause_reading()
     world.peer.feed(data(1, b"one"), data(1, b"two", end=True))
@@ -161,7 +161,7 @@ def test_pause_and_resume(world: World) -> None:
 
 def test_a_pause_while_what_was_held_is_given() -> None:
     world = World()
-    world.ask(fields(b"POST"), data(1, b"one"), data(1, b"two", end=True), end=False)
+    world.query(fields(b"POST"), data(1, b"one"), data(1, b"two", end=True), end=False)
     exchange = world.exchange
 
     def take(part: bytes) -> None:
@@ -176,14 +176,14 @@ def test_a_pause_while_what_was_held_is_given() -> None:
 
 def test_trailers_end_a_body(world: World) -> None:
     world.site.read_at_once = True
-    world.ask(fields(b"POST"), data(1, b"x"), end=False)
+    world.query(fields(b"POST"), data(1, b"x"), end=False)
     world.peer.feed(world.peer.headers(1, [(b"a", b"b")], end=True))
     assert world.site.told == [b"x", "end"]
 
 
 def test_too_much_held_on_a_connection() -> None:
     world = World(ServerLimits(unfinished_bytes=20_000))
-    answer = world.ask(fields(b"POST"), data(1, b"x" * 16_000), data(1, b"x" * 16_000), end=False)
+    answer = world.query(fields(b"POST"), data(1, b"x" * 16_000), data(1, b"x" * 16_000), end=False)
     assert reset(answer, 1) is ErrorCode.ENHANCE_YOUR_CALM
     assert world.site.told == ["gone"]
     assert world.peer.core.unfinished_bytes == 0
@@ -191,7 +191,7 @@ def test_too_much_held_on_a_connection() -> None:
 
 def test_a_reply_before_the_end_of_the_body(world: World) -> None:
     world.site.read_at_once = True
-    world.ask(fields(b"POST"), end=False)
+    world.query(fields(b"POST"), end=False)
     world.exchange.respond(400, [], b"no")
     head, *rest = world.peer.taken()
     assert world.peer.fields(head)[b":status"] == b"400"
@@ -203,7 +203,7 @@ def test_a_reply_before_the_end_of_the_body(world: World) -> None:
 
 
 def test_a_streamed_reply(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     exchange = world.exchange
     exchange.start(200, [])
     (head,) = world.peer.taken()
@@ -219,7 +219,7 @@ def test_a_streamed_reply(world: World) -> None:
 
 
 def test_a_client_that_does_not_read(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     exchange = world.exchange
     exchange.start(200, [])
     exchange.write(b"x" * 500_000)
@@ -233,7 +233,7 @@ def test_a_client_that_does_not_read(world: World) -> None:
 
 
 def test_writable_again(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     exchange = world.exchange
     exchange.start(200, [])
     exchange.write(b"x" * 500_000)
@@ -245,7 +245,7 @@ def test_writable_again(world: World) -> None:
 
 def test_a_handler_that_does_not_heed_writable() -> None:
     world = World(ServerLimits(stream_queue_bytes=100_000))
-    world.ask(fields())
+    world.query(fields())
     world.exchange.start(200, [])
     for _ in range(4):
         world.exchange.write(b"x" * 60_000)
@@ -255,7 +255,7 @@ def test_a_handler_that_does_not_heed_writable() -> None:
 
 @pytest.mark.parametrize("way", ["reset", "lost"])
 def test_a_client_that_leaves(world: World, way: str) -> None:
-    world.ask(fields())
+    world.query(fields())
     exchange = world.exchange
     if way == "reset":
         world.peer.feed(frames.rst_stream(1, ErrorCode.CANCEL))
@@ -269,22 +269,22 @@ def test_a_client_that_leaves(world: World, way: str) -> None:
 
 def test_streams_over_the_limit_are_refused() -> None:
     world = World(ServerLimits(max_concurrent_streams=1))
-    world.ask(fields())
-    assert reset(world.ask(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
+    world.query(fields())
+    assert reset(world.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
     assert len(world.site.exchanges) == 1
 
 
 def test_a_connection_with_too_much_queued_takes_no_request() -> None:
     world = World(ServerLimits(queued_bytes=100_000))
-    world.ask(fields())
+    world.query(fields())
     world.exchange.start(200, [])
     world.exchange.write(b"x" * 300_000)
     world.peer.taken()
-    assert reset(world.ask(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
+    assert reset(world.query(fields(), stream_id=3), 3) is ErrorCode.REFUSED_STREAM
 
 
 def test_a_drain_waits_for_the_reply(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     world.peer.core.drain()
     world.peer.taken()
     world.peer.feed(frames.ping(b"kv-drain", ack=True))
@@ -295,5 +295,5 @@ def test_a_drain_waits_for_the_reply(world: World) -> None:
 
 
 def test_there_is_no_upgrade(world: World) -> None:
-    world.ask(fields())
+    world.query(fields())
     assert world.exchange.switch([], object()) is False  # type: ignore[arg-type]  # it is not looked at

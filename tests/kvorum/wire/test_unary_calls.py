@@ -74,7 +74,7 @@ def test_who_waits_with_a_unary_call_hears_that_it_is_gone(end: str) -> None:
     told: list[int] = []
 
     def wait(connection: ServerConnection, stream_id: int, _head: Head, _message: bytes) -> None:
-        connection.when_gone(stream_id, lambda: told.append(stream_id))
+        connection.on_abandon(stream_id, lambda: told.append(stream_id))
 
     peer = ServerPeer(unary={"/t.S/Wait": wait}).started()
     fields = request_fields("/t.S/Wait", [(b"grpc-timeout", b"100m")])

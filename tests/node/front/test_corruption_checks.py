@@ -10,7 +10,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash, Told
-from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, raises_corrupt
+from kvorum.node.front.corruption_checks import CorruptionChecker, MemberHashes, corrupt_alarm_raiser
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, INTERNAL_USER, LINEARIZABLE, READ, REPLY, Op
@@ -44,15 +44,15 @@ class Surroundings:
         self.log = Logger((lambda _level, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.checks = CorruptionChecker(self.member, self, self.accused.append, self.log)
 
-    def own(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
+    def local_hash(self, done: Callable[[PeerHash | Status], None], *, is_current: bool) -> None:
         self.asked.append("current" if is_current else "own")
         done(self.now)
 
-    def of_compactions(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
+    def compaction_hashes(self, done: Callable[[Sequence[StoreHash]], None]) -> None:
         self.asked.append("compactions")
         done(self.compactions)
 
-    def others(self, revision: int, done: Callable[[Told], None]) -> None:
+    def peer_hashes(self, revision: int, done: Callable[[Told], None]) -> None:
         self.asked.append(revision)
         if self.held is None:
             done(self.told[revision])
@@ -109,9 +109,9 @@ def test_nothing_is_asked_while_an_answer_is_awaited() -> None:
 def test_a_hash_that_cannot_be_had_ends_one_comparison() -> None:
     around = Surroundings()
     around.now = errors.TIMEOUT
-    around.checks.compare_now()
+    around.checks.compare_current()
     assert around.take() == ["own"] and around.messages == ["failed to check hash KV"]
-    around.checks.compare_now()
+    around.checks.compare_current()
     assert around.take() == ["own"]
 
 
@@ -149,7 +149,7 @@ def test_the_others_are_asked_where_they_listen_and_apply_for_this_member_s_hash
         member, StateQueries(lambda *_: None, around.clock.call_later), ask, lambda *call: turns.put(call), around.log
     )
     heard: list[object] = []
-    hashes.others(5, heard.append)
+    hashes.peer_hashes(5, heard.append)
     assert heard == [{}], "it is alone"
     members = [
         Peer(ID=ME, peerURLs=["http://a:1"]),
@@ -157,13 +157,13 @@ def test_the_others_are_asked_where_they_listen_and_apply_for_this_member_s_hash
         Peer(ID=THIRD),
     ]
     hashes.on_members(MembershipState(members=members))
-    hashes.others(5, heard.append)
+    hashes.peer_hashes(5, heard.append)
     for _ in range(2):
         callback, *arguments = turns.get(timeout=15.0)
         callback(*arguments)
     assert heard[1:] == [{OTHER: PeerHash(DATA._replace(revision=5), 12), THIRD: ""}]
     for is_current, flags in ((False, 0), (True, LINEARIZABLE)):
-        hashes.own(heard.append, is_current=is_current)
+        hashes.local_hash(heard.append, linearizable=is_current)
         assert READ.unpack_from(sent[-1])[1:3] == (Op.HASH_KV, flags)
     reply = HashKVResponse(header=ResponseHeader(revision=12), hash=7, compact_revision=3, hash_revision=10)
     packed = [REPLY.pack(FIRST_READ_SEQUENCE, reply.ByteSize(), 0) + reply.SerializeToString()]
@@ -178,8 +178,8 @@ def test_an_alarm_is_logged_for_the_member(with_users: bool, expected: bytes) ->
     proposed: list[tuple[int, bytes, bytes]] = []
     around = Surroundings()
     around.member.calls.propose = lambda _sink, _token, op, body, user: proposed.append((op, body, user))  # type: ignore[method-assign]
-    around.member.calls.with_users = with_users
-    raises_corrupt(around.member, around.log)(OTHER)
+    around.member.calls.auth_enabled = with_users
+    corrupt_alarm_raiser(around.member, around.log)(OTHER)
     ((op, body, user),) = proposed
     asked = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=OTHER, alarm=AlarmType.CORRUPT)
     assert (op, AlarmRequest.FromString(body)) == (Op.ALARM, asked)

@@ -26,7 +26,7 @@ def test_a_call_is_timed_and_its_caller_s_certificate_still_seen() -> None:
     times.timed({"/a.B/C": handler})["/a.B/C"](client, 7, Head(), b"m")
     assert seen == [("192.0.2.1:4711", "alice")]
     assert client.said == [(7, b"m")]
-    figures: Any = times.figures()["grpc_server_handling_seconds"]
+    figures: Any = times.metrics()["grpc_server_handling_seconds"]
     ((labels, histogram),) = figures
     assert labels[0] == "C"
     assert (histogram["sum"], histogram["count"]) == (0.5, 1)

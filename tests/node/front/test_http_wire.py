@@ -11,7 +11,7 @@ import orjson
 import pytest
 
 from kvorum.json.gateway import JsonGateway
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.front.http.health_checks import HealthChecks
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes
 from kvorum.pb.rpc_pb2 import PutRequest, PutResponse, ResponseHeader, WatchRequest, WatchResponse
@@ -72,7 +72,7 @@ def serve(talk: Talk) -> None:
             unary=services, streams=streams, call_later=loop.call_later, run_in_thread=run_inline, message_bytes=2 << 20
         )
         pages = HttpRoutes(member, HealthChecks(member, loop.call_later, 7.0), run_inline)
-        server = Server(unary=services, streams=streams, http1=ClientHttp(Access(), pages, gateway))
+        server = Server(unary=services, streams=streams, http1=ClientHttp(HttpAccess(), pages, gateway))
         listener = await loop.create_server(server.protocol_factory, "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*listener.sockets[0].getsockname())
         try:

@@ -12,7 +12,7 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.prefixed import prefix_of
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
 from kvorum.node.corruption import FUTURE_REVISION
-from kvorum.node.front.keyspaces.corruption import PASS_S, KeyspaceChecker
+from kvorum.node.front.keyspaces.corruption import MAX_PASS_S, KeyspaceChecker
 from kvorum.node.links.requests import ADDRESS, Op
 from kvorum.node.start.remote_http import ask_hash
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
@@ -80,7 +80,7 @@ def test_only_a_diverged_member_raises_corrupt(flags, tmp_path):
 def test_a_pass_is_bounded_and_the_next_one_resumes():
     """The catalog has pages of two. Keyspace 2 is deleted after it was listed, and reading keyspace 6 fails."""
     around, queried = Surroundings(), []
-    around.member.calls.now = lambda: len(queried) * PASS_S / 2
+    around.member.calls.now = lambda: len(queried) * MAX_PASS_S / 2
 
     def read(sink, token, op, body, _flags, _user, address):
         if op == Op.KEYSPACE_LIST:

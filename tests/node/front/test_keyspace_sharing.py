@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 from kvorum import keyspaces, methods
-from kvorum.node.front.auth.passwords import GONE, HEAD, MAX_WAITING, PasswordQueue
+from kvorum.node.front.auth.passwords import HEAD, MAX_WAITING, WORKER_EXITED, PasswordQueue
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.calls import OK, Api
@@ -15,12 +15,12 @@ def test_a_login_waits_for_one_job_of_a_busy_keyspace():
     queue = PasswordQueue(4, SimpleNamespace(slots=1, send=sent.append))
     busy = queue.for_keyspace()
     for number in range(MAX_WAITING):
-        busy.check(str(number), b"", results.append)
-    queue.check("operator", b"", results.append)
+        busy.verify(str(number), b"", results.append)
+    queue.verify("operator", b"", results.append)
     for is_right in (False, True):
-        queue.on_answer(HEAD.pack(HEAD.unpack_from(sent[-1])[0], is_right))
-    queue.on_worker_gone()
-    assert sent[1].endswith(b"operator") and results == [False, True, GONE]
+        queue.on_result(HEAD.pack(HEAD.unpack_from(sent[-1])[0], is_right))
+    queue.on_worker_exit()
+    assert sent[1].endswith(b"operator") and results == [False, True, WORKER_EXITED]
     assert (busy.waiting, queue.waiting) == (MAX_WAITING - 2, 1)
 
 

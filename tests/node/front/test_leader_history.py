@@ -19,11 +19,11 @@ def leaders() -> LeaderHistory:
 
 def test_P11_a_request_that_no_leader_ever_saw_was_not_proposed(leaders: LeaderHistory) -> None:
     not_proposed = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-    assert leaders.why_late(100) == not_proposed, "nobody has led yet"
+    assert leaders.timeout_error(100) == not_proposed, "nobody has led yet"
     leaders.on_leadership(OTHER, 50)
     leaders.on_leadership(0, 100)
-    assert leaders.why_late(100) == not_proposed
-    assert leaders.why_late(99) == errors.TIMEOUT, "that one may have been"
+    assert leaders.timeout_error(100) == not_proposed
+    assert leaders.timeout_error(99) == errors.TIMEOUT, "that one may have been"
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_P12_requests_from_just_before_an_election(
     leaders.on_leadership(THIRD, 112)
     if not still_leads:
         leaders.on_leadership(0, 113)
-    assert leaders.why_late(sent_at) == status
+    assert leaders.timeout_error(sent_at) == status
 
 
 @pytest.mark.parametrize(
@@ -65,16 +65,16 @@ def test_P12_a_member_that_was_cut_off(
 ) -> None:
     leaders.on_leadership(leader, 50)
     leaders.connected_since = connected_since
-    assert leaders.why_late(100) == status
+    assert leaders.timeout_error(100) == status
 
 
 def test_WP11_three_looks_in_a_row_without_a_leader(leaders: LeaderHistory) -> None:
-    assert [leaders.check() for _ in range(5)] == [False, False, True, False, False], "once"
+    assert [leaders.check_leaderless() for _ in range(5)] == [False, False, True, False, False], "once"
     leaders.on_leadership(OTHER, 1)
-    assert not leaders.check()
+    assert not leaders.check_leaderless()
     leaders.on_leadership(0, 2)
-    assert [leaders.check() for _ in range(2)] == [False, False]
+    assert [leaders.check_leaderless() for _ in range(2)] == [False, False]
     leaders.on_leadership(OTHER, 3)
-    assert not leaders.check()
+    assert not leaders.check_leaderless()
     leaders.on_leadership(0, 4)
-    assert [leaders.check() for _ in range(3)] == [False, False, True]
+    assert [leaders.check_leaderless() for _ in range(3)] == [False, False, True]

@@ -58,15 +58,15 @@ def first() -> Under:
 
 def test_the_first_front_publishes_once_it_has_caught_up(first: Under) -> None:
     first.members("m1")
-    first.announcement.go_on()
+    first.announcement.advance()
     assert first.proposals.made == []
     first.announcement.on_caught_up()
-    first.announcement.go_on()
+    first.announcement.advance()
     sink = first.proposals.take()
     assert first.events == [], "what an earlier start published does not count"
     sink.reply(0, b"")
     assert first.events == ["published", "ready"]
-    first.announcement.go_on()
+    first.announcement.advance()
     first.members("m1")
     assert first.events == ["published", "ready"] and first.proposals.made == []
 
@@ -75,7 +75,7 @@ def test_it_publishes_again_until_it_is_applied(first: Under) -> None:
     first.announcement.on_caught_up()
     first.proposals.take().fail(0, *errors.TIMEOUT)
     assert first.proposals.made == []
-    first.announcement.go_on()
+    first.announcement.advance()
     sink = first.proposals.take()
     first.members("m1")
     sink.reply(0, b"")
@@ -91,7 +91,7 @@ def test_M29_no_clients_before_the_cluster_has_a_version_and_a_leader(first: Und
     first.members("m1")
     assert first.events == ["published"]
     first.member.leader = OTHER
-    first.announcement.go_on()
+    first.announcement.advance()
     assert first.events == ["published", "ready"]
     assert first.member.cluster_version == "3.7.0"
 

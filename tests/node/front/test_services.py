@@ -12,9 +12,9 @@ from kvorum.node.front.member import (
     RECEIVE,
     SEND,
     WATCH,
-    GuardedHandler,
     Limits,
     Member,
+    UnaryHandler,
 )
 from kvorum.node.front.services import health, kv, lease, maintenance
 from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
@@ -46,11 +46,11 @@ class Front:
         self.sink = Sink()
         self.health = health.Health()
         states = StateQueries(lambda *_: None, lambda *_: None)
-        self.unary: dict[str, GuardedHandler] = {
-            **kv.unary(self.member),
-            **lease.unary(self.member, iter((0, 0, 77)).__next__),
-            **maintenance.unary(self.member, states),
-            **health.unary(self.health),
+        self.unary: dict[str, UnaryHandler] = {
+            **kv.unary_handlers(self.member),
+            **lease.unary_handlers(self.member, iter((0, 0, 77)).__next__),
+            **maintenance.unary_handlers(self.member, states),
+            **health.unary_handlers(self.health),
         }
 
     def call(self, path: str, message: bytes, head: Head | None = None) -> list[tuple[object, ...]]:
@@ -172,7 +172,7 @@ def test_streams_that_break_are_counted_and_those_that_clients_leave_are_not(
     front = Front()
     handler, _ = keep_alive(front)
     handler.on_cancel(reason)
-    front.member.count_stream_end(WATCH, reason)
+    front.member.count_stream_failure(WATCH, reason)
     assert {labels for labels, count in front.member.stream_failures.items() if count} == (
         {(KEEP_ALIVE, way), (WATCH, way)} if way else set()
     )
@@ -231,9 +231,9 @@ class LeaderLost:
 def test_wp11_streams_that_want_a_leader_end_without_one() -> None:
     world = LeaderLost()
     alive, ranged, health_watch = Stream(), Stream(), Stream()
-    handler = lease.keep_alive(world.front.member)(alive, world.head)
-    kv.range_stream(world.front.member)(ranged, world.head)
-    health.watch(world.front.member, world.front.health)(health_watch, world.head)
+    handler = lease.keep_alive_opener(world.front.member)(alive, world.head)
+    kv.range_stream_opener(world.front.member)(ranged, world.head)
+    health.watch_opener(world.front.member, world.front.health)(health_watch, world.head)
     world.end_leaderless()
     assert alive.ended == ranged.ended == health_watch.ended == tuple(errors.NO_LEADER)
     assert world.front.member.leader_streams == world.front.member.streams == {}
@@ -246,7 +246,7 @@ def test_wp11_streams_that_want_a_leader_end_without_one() -> None:
 def test_wp12_wp13_other_streams_do_not(wanted: str) -> None:
     world = LeaderLost(wanted)
     stream = Stream()
-    lease.keep_alive(world.front.member)(stream, world.head)
+    lease.keep_alive_opener(world.front.member)(stream, world.head)
     world.end_leaderless()
     assert stream.ended is None
 
@@ -255,10 +255,10 @@ def test_streams_that_have_ended_are_forgotten() -> None:
     world = LeaderLost()
     member = world.front.member
     half_closed, cut, ranged, ranged_cut = Stream(), Stream(), Stream(), Stream()
-    lease.keep_alive(member)(half_closed, world.head).on_half_close()
-    lease.keep_alive(member)(cut, world.head).on_cancel(None)
-    kv.range_stream(member)(ranged, world.head).on_half_close()
-    kv.range_stream(member)(ranged_cut, world.head).on_cancel(None)
+    lease.keep_alive_opener(member)(half_closed, world.head).on_half_close()
+    lease.keep_alive_opener(member)(cut, world.head).on_cancel(None)
+    kv.range_stream_opener(member)(ranged, world.head).on_half_close()
+    kv.range_stream_opener(member)(ranged_cut, world.head).on_cancel(None)
     assert member.leader_streams == member.streams == {}
 
 
@@ -266,8 +266,8 @@ def test_wp10_a_stream_that_wants_a_leader_is_refused_without_one() -> None:
     world = LeaderLost()
     world.front.member.leader = 0
     streams = [Stream(), Stream()]
-    lease.keep_alive(world.front.member)(streams[0], world.head)
-    ranged = kv.range_stream(world.front.member)(streams[1], world.head)
+    lease.keep_alive_opener(world.front.member)(streams[0], world.head)
+    ranged = kv.range_stream_opener(world.front.member)(streams[1], world.head)
     assert [stream.ended for stream in streams] == [tuple(errors.NO_LEADER)] * 2
     ranged.on_message(RangeRequest(key=b"k").SerializeToString())
     ranged.on_half_close()
@@ -302,9 +302,9 @@ def test_m25_m26_what_a_learner_serves() -> None:
 def test_MA19_a_member_that_wants_no_calls_says_so_and_when_it_does_again() -> None:
     front = Front()
     stream, other = Stream(), Stream()
-    watching = health.watch(front.member, front.health)(stream, Head())
+    watching = health.watch_opener(front.member, front.health)(stream, Head())
     watching.on_message(b"")
-    health.watch(front.member, front.health)(other, Head()).on_message(
+    health.watch_opener(front.member, front.health)(other, Head()).on_message(
         HealthCheckRequest(service="x").SerializeToString()
     )
     for serves in (False, False, True):
@@ -322,9 +322,9 @@ def test_m26_a_learner_refuses_streams() -> None:
     front = Front()
     front.member.is_learner = True
     streams = [Stream(), Stream(), Stream()]
-    lease.keep_alive(front.member)(streams[0], Head())
-    kv.range_stream(front.member)(streams[1], Head())
-    handler = health.watch(front.member, front.health)(streams[2], Head())
+    lease.keep_alive_opener(front.member)(streams[0], Head())
+    kv.range_stream_opener(front.member)(streams[1], Head())
+    handler = health.watch_opener(front.member, front.health)(streams[2], Head())
     handler.on_message(b"")
     handler.on_half_close()
     assert [stream.ended for stream in streams] == [tuple(errors.NOT_SUPPORTED_FOR_LEARNER)] * 3
@@ -353,7 +353,7 @@ def test_t29_a_transaction_of_ranges_needs_a_read_index_unless_all_are_serializa
 @pytest.mark.parametrize("serializable", [True, False])
 def test_a_range_stream_says_whether_it_is_serializable(serializable: bool) -> None:
     front = Front()
-    call = kv.range_stream(front.member)(Stream(), Head())
+    call = kv.range_stream_opener(front.member)(Stream(), Head())
     call.on_message(RangeRequest(key=b"k", serializable=serializable).SerializeToString())
     assert READ.unpack_from(front.sent[-1])[1:3] == (
         Op.RANGE_STREAM,

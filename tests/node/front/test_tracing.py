@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from kvorum import errors, methods
 from kvorum.errors import Code
 from kvorum.node.config import Tracing
-from kvorum.node.front.member import AnyHead
+from kvorum.node.front.member import CallHeaders
 from kvorum.node.front.tracing.details import DETAILS
 from kvorum.node.front.tracing.traces import Traces
 from kvorum.node.front.tracing.watches import MAX_SPANS
@@ -58,15 +58,17 @@ class Harness:
         self.traces._provider.force_flush()
         return {span.name: span for span in self._exporter.get_finished_spans()}
 
-    def call(self, path: str, message: bytes, head: AnyHead = TRACED, status: errors.Status | None = None) -> Client:
-        def answer(sink: Any, token: int, _head: AnyHead, message: bytes) -> None:
+    def call(
+        self, path: str, message: bytes, head: CallHeaders = TRACED, status: errors.Status | None = None
+    ) -> Client:
+        def answer(sink: Any, token: int, _head: CallHeaders, message: bytes) -> None:
             if status is None:
                 sink.reply(token, message)
             else:
                 sink.fail(token, *status)
 
         client = Client()
-        self.traces.unary({path: answer})[path](client, 7, head, message)
+        self.traces.wrap_unary({path: answer})[path](client, 7, head, message)
         return client
 
 
@@ -211,9 +213,9 @@ def test_a_stream_s_span_lasts_until_one_of_both_ends_it() -> None:
         harness, wire, watcher = Harness(), Stream(), Watcher()
         given: list[Any] = []
         path = methods.KEEP_ALIVE
-        handler = harness.traces.streams({path: lambda stream, _head, w=watcher, g=given: g.append(stream) or w})[path](
-            wire, TRACED
-        )
+        handler = harness.traces.wrap_streams({path: lambda stream, _head, w=watcher, g=given: g.append(stream) or w})[
+            path
+        ](wire, TRACED)
         handler.on_message(b"m")
         handler.on_half_close()
         given[0].send(b"r")
@@ -236,7 +238,7 @@ class Watches:
     def __init__(self) -> None:
         self.harness = Harness()
         self._stream: Any = None
-        self.handler = self.harness.traces.streams({methods.WATCH: self._open})[methods.WATCH](Stream(), TRACED)
+        self.handler = self.harness.traces.wrap_streams({methods.WATCH: self._open})[methods.WATCH](Stream(), TRACED)
 
     def _open(self, stream: Any, _head: object) -> Watcher:
         self._stream = stream

@@ -270,7 +270,7 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 class TestTls:
-    def ask(self, certificate: tuple[str, str], *flags: str, client_auth: bool = False) -> Asked:
+    def query(self, certificate: tuple[str, str], *flags: str, client_auth: bool = False) -> Asked:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(*certificate)
         context.set_alpn_protocols(["h2", "http/1.1"])
@@ -282,11 +282,11 @@ class TestTls:
             return Asked(url.replace("http:", "https:"), tls=config(*flags).peer_tls)
 
     def test_a_certificate_of_the_trusted_authority(self, certificate: tuple[str, str]) -> None:
-        asked = self.ask(certificate, f"--peer-trusted-ca-file={certificate[0]}", "--tls-max-version=TLS1.2")
+        asked = self.query(certificate, f"--peer-trusted-ca-file={certificate[0]}", "--tls-max-version=TLS1.2")
         assert asked.cluster == CLUSTER
 
     def test_of_nobody(self, certificate: tuple[str, str]) -> None:
-        asked = self.ask(certificate)
+        asked = self.query(certificate)
         assert asked.cluster is None
         assert "certificate verify failed" in asked.errors[0]
 
@@ -308,14 +308,14 @@ class TestTls:
     def test_the_member_shows_its_own(self, certificate: tuple[str, str]) -> None:
         cert, key = certificate
         trust = f"--peer-trusted-ca-file={cert}"
-        assert self.ask(certificate, trust, client_auth=True).cluster is None
+        assert self.query(certificate, trust, client_auth=True).cluster is None
         shown = (f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
-        assert self.ask(certificate, trust, *shown, client_auth=True).cluster == CLUSTER
+        assert self.query(certificate, trust, *shown, client_auth=True).cluster == CLUSTER
 
     def test_only_members_of_the_allowed_names_are_asked(self, certificate: tuple[str, str]) -> None:
         trust = f"--peer-trusted-ca-file={certificate[0]}"
-        assert self.ask(certificate, trust, "--peer-cert-allowed-hostname=127.0.0.1").cluster == CLUSTER
-        asked = self.ask(certificate, trust, "--peer-cert-allowed-cn=somebody")
+        assert self.query(certificate, trust, "--peer-cert-allowed-hostname=127.0.0.1").cluster == CLUSTER
+        asked = self.query(certificate, trust, "--peer-cert-allowed-cn=somebody")
         assert asked.cluster is None
         assert asked.errors == ["the certificate's common name is missing, which is not allowed"]
 

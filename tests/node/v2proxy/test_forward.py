@@ -9,9 +9,9 @@ import pytest
 import uvloop
 
 from kvorum.embed.ports import Port
-from kvorum.node.front.http.access import Access
+from kvorum.node.front.http.access import HttpAccess
 from kvorum.node.v2proxy import forward
-from kvorum.node.v2proxy.clients import Clients
+from kvorum.node.v2proxy.clients import ClientConnections
 from kvorum.node.v2proxy.endpoints import Endpoints
 from kvorum.node.v2proxy.metrics import Metrics
 from kvorum.node.v2proxy.routes import Routes
@@ -36,10 +36,10 @@ class Rig:
         settings = config("--proxy=on", "--proxy-dial-timeout=0", *flags)
         log = Logger((lambda _, line: self.lines.append(orjson.loads(line)),), Level.INFO, LogFormat.JSON)
         self.endpoints, self.metrics = Endpoints(settings.v2_proxy.failure_wait_s, lambda _: None), Metrics()
-        pool, clients = Pool(TLS, settings.v2_proxy), Clients(connections)
+        pool, clients = Pool(TLS, settings.v2_proxy), ClientConnections(connections)
         self.forwarder = forward.Forwarder(self.endpoints, pool, self.metrics, 0, log)
         routes = Routes(self.endpoints, self.forwarder, self.metrics, read_only=settings.v2_proxy.mode == "readonly")
-        serve = functools.partial(routes.serve_client, Access(cors=settings.cors, hosts=settings.host_whitelist))
+        serve = functools.partial(routes.serve_client, HttpAccess(cors=settings.cors, hosts=settings.host_whitelist))
         server = await asyncio.get_running_loop().create_server(lambda: clients.protocol(serve), "127.0.0.1", 0)
         self.port = server.sockets[0].getsockname()[1]
         self.stack.callback(server.close)
@@ -48,7 +48,7 @@ class Rig:
         self.stack.push_async_callback(self.forwarder.stop, 0)
 
     def add(self, port):
-        self.endpoints.replace([*self.endpoints.known, Url("http", f"127.0.0.1:{port}")])
+        self.endpoints.replace([*self.endpoints.urls, Url("http", f"127.0.0.1:{port}")])
 
     async def member(self, *, is_down=False):
         """Returns the queue of its accepted connections."""
@@ -120,14 +120,14 @@ async def test_headers_and_bodies_pass_and_the_connection_is_reused(rig):
     assert await client.readexactly(2) == b"ok"
     await rig.send("GET /second")
     assert (await head(reader)).startswith("get /second ")
-    assert b'etcd_proxy_handled_total{code="201",method="PUT"} 1\n' in rig.metrics.page()
+    assert b'etcd_proxy_handled_total{code="201",method="PUT"} 1\n' in rig.metrics.render()
 
 
 @in_loop
 async def test_a_write_skips_a_member_that_is_down_but_is_never_repeated(rig):
     await rig.start()
     _, first, second = await rig.member(is_down=True), await rig.member(), await rig.member()
-    down, broken, healthy = rig.endpoints.known
+    down, broken, healthy = rig.endpoints.urls
     client, _ = await rig.send("POST /v2/keys/queue", body=b"value=1")
     (await asked(first))[1].close()
     assert await status(client) == 502

@@ -262,7 +262,7 @@ class World:
             payload = link.receive()
             data = pack_frame(Process.WATCH, Kind.DELIVERIES, 0, payload)
             assert len(data) == HEADER_BYTES + len(payload)
-            front.deliveries.on_deliveries(data, is_alone=True)
+            front.deliveries.on_deliveries(data, is_only_frame=True)
             frames -= 1
         front.flush()
 

@@ -52,7 +52,7 @@ class Script:
         self.world = World(fronts=2, window_bytes=windows, ring_bytes=ring_bytes)
         for front in self.world.fronts:
             front.deliveries._fragment_bytes = 300
-            front.deliveries.max_owed_bytes = max_owed_bytes
+            front.deliveries.max_retained_bytes = max_owed_bytes
         places = [self.world.fronts[0], self.world.fronts[0], self.world.fronts[1]]
         self.streams = [StreamOracle(self.world, front.open(mark_bytes)) for front in places]
 
@@ -89,7 +89,7 @@ class Script:
     def finish(self) -> None:
         self.go()
         finish(self.streams, self.world.run)
-        assert not any(front.deliveries.owed_bytes for front in self.world.fronts)
+        assert not any(front.deliveries.retained_bytes for front in self.world.fronts)
 
 
 @pytest.mark.parametrize("sizes", SIZES, ids=str)

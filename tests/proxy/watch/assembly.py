@@ -55,7 +55,7 @@ class UpstreamEnd:
     def end(self, code: int, text: str) -> None:
         handler, self.handler = self.handler, None
         if handler is not None:
-            if self.client.handler is not None and not self.client.handler.ended:
+            if self.client.handler is not None and not self.client.handler.closed:
                 self.client.handler.on_cancel(None)
             handler.on_end(code, text, {})
 

@@ -71,7 +71,7 @@ class Front:
 
     def look(self, text: str) -> object:
         said: list[object] = []
-        self.tokens.ask(text, said.append)
+        self.tokens.resolve(text, said.append)
         (answer,) = said
         return answer
 
@@ -93,7 +93,7 @@ def test_a14_who_has_logged_in_is_known_by_every_method(keys: dict[str, tuple[st
     assert 295 < claims["exp"] - time.time() <= 300
     who = pack_user("alice", 7, AuthMethod.CLAIM)
     assert front.look(text) == who
-    assert front.tokens.find(text) == who
+    assert front.tokens.cached_user(text) == who
     head, body, signature = text.split(".")
     forged = "B" if signature[8] == "A" else "A"
     assert front.look(f"{head}.{body}.{signature[:8]}{forged}{signature[9:]}") == errors.INVALID_AUTH_TOKEN
@@ -119,7 +119,7 @@ def encoded(part: object) -> str:
 def test_a16_what_is_no_valid_token(keys: dict[str, tuple[str, str]]) -> None:
     private, public = keys["RS256"]
     front = Front(settings("RS256", private))
-    signing: Any = front.keys.signing
+    signing: Any = front.keys.signing_key
 
     def signed(claims: dict[str, Any]) -> str:
         return jwt.encode(claims, signing, "RS256")
@@ -142,12 +142,12 @@ def test_a16_what_is_no_valid_token(keys: dict[str, tuple[str, str]]) -> None:
         signed(ALICE | {"username": "\ud800"}),
     ):
         assert front.look(text) == errors.INVALID_AUTH_TOKEN, text[:200]
-        assert front.tokens.find(text) is None
+        assert front.tokens.cached_user(text) is None
 
 
 def test_whoever_has_the_key_may_add_what_he_likes(keys: dict[str, tuple[str, str]]) -> None:
     front = Front(settings("HS256", keys["HS256"][0]))
-    signing: Any = front.keys.signing
+    signing: Any = front.keys.signing_key
     others = {"aud": "all", "iss": "me", "sub": 5, "jti": 5, "iat": time.time() + 60, "revision": 7.0}
     assert front.look(jwt.encode(ALICE | others, signing, "HS256")) == pack_user("alice", 7, AuthMethod.CLAIM)
 
@@ -157,10 +157,10 @@ def test_a_token_is_forgotten_when_it_ends(keys: dict[str, tuple[str, str]]) -> 
     text = front.issue("alice", 7)
     front.look(text)
     front.apply.clock.advance(50)
-    assert front.tokens.find(text) is not None
+    assert front.tokens.cached_user(text) is not None
     epoch = front.tokens.epoch
     front.apply.clock.advance(10)
-    assert front.tokens.find(text) is None and front.tokens.epoch != epoch
+    assert front.tokens.cached_user(text) is None and front.tokens.epoch != epoch
 
 
 def test_keys_that_cannot_be_used_end_the_start(keys: dict[str, tuple[str, str]], tmp_path: Path) -> None:

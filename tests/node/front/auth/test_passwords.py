@@ -13,7 +13,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.node.front.auth import passwords
-from kvorum.node.front.auth.passwords import GONE, HEAD, TOO_LONG, PasswordProcess, PasswordQueue
+from kvorum.node.front.auth.passwords import HEAD, TOO_LONG, WORKER_EXITED, PasswordProcess, PasswordQueue
 
 COST = 4
 
@@ -33,7 +33,7 @@ class Worker:
     def answer(self, is_right: bool) -> None:
         """Does the oldest job."""
         number = self.jobs.pop(0)[:8]
-        self.passwords.on_answer(number + bytes((is_right,)))
+        self.passwords.on_result(number + bytes((is_right,)))
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def worker() -> Worker:
 def test_first_come_first_served(worker: Worker) -> None:
     said: list[object] = []
     for name in ("a", "b", "c"):
-        worker.passwords.check(name, b"hash", lambda right, name=name: said.append((name, right)))  # type: ignore[misc]
+        worker.passwords.verify(name, b"hash", lambda right, name=name: said.append((name, right)))  # type: ignore[misc]
     assert [job[-1:] for job in worker.jobs] == [b"a", b"b"]
     worker.answer(True)
     assert said == [("a", True)]
@@ -58,19 +58,19 @@ def test_first_come_first_served(worker: Worker) -> None:
 def test_who_asks_the_same_shares_the_answer(worker: Worker) -> None:
     said: list[object] = []
     for _ in range(100):
-        worker.passwords.check("secret", b"hash", said.append)
-    worker.passwords.check("secret", b"other", said.append)
+        worker.passwords.verify("secret", b"hash", said.append)
+    worker.passwords.verify("secret", b"other", said.append)
     assert len(worker.jobs) == 2
     worker.answer(True)
     assert said == [True] * 100
-    worker.passwords.check("secret", b"hash", said.append)
+    worker.passwords.verify("secret", b"hash", said.append)
     assert len(worker.jobs) == 2, "an answer is not kept"
 
 
 def test_who_has_gone_leaves_the_line(worker: Worker) -> None:
     said: list[object] = []
-    leave = [worker.passwords.check(f"{number}", b"hash", said.append) for number in range(4)]
-    shared = worker.passwords.check("3", b"hash", said.append)
+    leave = [worker.passwords.verify(f"{number}", b"hash", said.append) for number in range(4)]
+    shared = worker.passwords.verify("3", b"hash", said.append)
     for gone in (leave[0], leave[2], shared):
         assert gone is not None
         gone()
@@ -88,7 +88,7 @@ def test_a_full_line_refuses(worker: Worker, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(passwords, "MAX_WAITING", 3)
     said: list[object] = []
     for _ in range(4):
-        worker.passwords.check("a", b"hash", said.append)
+        worker.passwords.verify("a", b"hash", said.append)
     worker.passwords.hash("a", said.append)
     assert said == [errors.REQUEST_TOO_MANY_REQUESTS] * 2
 
@@ -96,12 +96,12 @@ def test_a_full_line_refuses(worker: Worker, monkeypatch: pytest.MonkeyPatch) ->
 def test_what_a_worker_had_fails_with_it(worker: Worker) -> None:
     said: list[object] = []
     for name in ("a", "b", "c"):
-        worker.passwords.check(name, b"hash", said.append)
+        worker.passwords.verify(name, b"hash", said.append)
     worker.jobs.clear()
-    worker.passwords.on_worker_gone()
-    assert said == [GONE] * 2
+    worker.passwords.on_worker_exit()
+    assert said == [WORKER_EXITED] * 2
     worker.answer(True)
-    assert said == [GONE] * 2 + [True]
+    assert said == [WORKER_EXITED] * 2 + [True]
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a52_a_hash_that_would_take_too_long_is_that_of_nobody(
 ) -> None:
     worker.passwords = PasswordQueue(own_cost, worker)
     hashed = b"$2a$%d$" % cost + b"h" * 53
-    worker.passwords.check("secret", hashed, lambda _: None)
+    worker.passwords.verify("secret", hashed, lambda _: None)
     ((_, job),) = [(HEAD.unpack_from(job), job[HEAD.size : -len("secret")]) for job in worker.jobs]
     assert job == (hashed if taken else b"$2a$%d$" % own_cost + b"." * 53)
 
@@ -148,7 +148,7 @@ def test_a_password_has_its_hash_and_no_other(running: Running) -> None:
     assert len(hashed) == 60
 
     def is_right(password: str, hashed: bytes) -> Any:
-        return running.ask(lambda done: running.passwords.check(password, hashed, done))
+        return running.ask(lambda done: running.passwords.verify(password, hashed, done))
 
     assert is_right("pässword", hashed.encode()) is True
     assert is_right("password", hashed.encode()) is False
@@ -159,7 +159,7 @@ def test_a_password_has_its_hash_and_no_other(running: Running) -> None:
 
 def test_what_is_stored_and_is_no_hash_fits_no_password_and_harms_no_login(running: Running) -> None:
     for stored in (b"$2a$04$", b"no", b"$2a$04$" + b"." * 300, b"\xff" * 60):
-        right = running.ask(lambda done, stored=stored: running.passwords.check("a", stored, done))
+        right = running.ask(lambda done, stored=stored: running.passwords.verify("a", stored, done))
         assert right is False, f"A52: {stored!r}"
     for _ in range(running.process.slots + 1):  # all threads are there
         assert running.ask(lambda done: running.passwords.hash("a", done)).startswith("$2a$")
@@ -177,7 +177,7 @@ def test_passwords_are_checked_at_the_priority_of_the_front(running: Running) ->
 def test_only_72_bytes_count(running: Running) -> None:
     assert running.ask(lambda done: running.passwords.hash("a" * 73, done)) == TOO_LONG
     hashed = running.ask(lambda done: running.passwords.hash("a" * 72, done)).encode()
-    assert running.ask(lambda done: running.passwords.check("a" * 80, hashed, done)) is True
+    assert running.ask(lambda done: running.passwords.verify("a" * 80, hashed, done)) is True
 
 
 def test_a_process_that_ends_is_replaced(running: Running) -> None:
@@ -189,5 +189,5 @@ def test_a_process_that_ends_is_replaced(running: Running) -> None:
         os.kill(child.pid, signal.SIGKILL)
         running.passwords.hash("a", done)
 
-    assert running.ask(begin) == GONE
+    assert running.ask(begin) == WORKER_EXITED
     assert running.ask(lambda done: running.passwords.hash("a", done)).startswith("$2a$")

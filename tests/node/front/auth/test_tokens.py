@@ -7,7 +7,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Status
 from kvorum.node.front.auth import tokens
-from kvorum.node.front.auth.tokens import MemberTokens, NoTokens
+from kvorum.node.front.auth.tokens import NoTokens, SimpleTokenProvider
 from kvorum.node.links.frames import HEADER_BYTES
 from kvorum.node.links.requests import READ, RECORD, REPLY, Op, iter_batches
 from kvorum.pb.internal_pb2 import Login
@@ -52,27 +52,27 @@ def apply() -> Apply:
     return Apply()
 
 
-def make(apply: Apply, ttl_s: float = 300) -> MemberTokens:
-    return MemberTokens(apply.calls, apply.clock.call_later, ttl_s)
+def make(apply: Apply, ttl_s: float = 300) -> SimpleTokenProvider:
+    return SimpleTokenProvider(apply.calls, apply.clock.call_later, ttl_s)
 
 
-def know(apply: Apply, known: MemberTokens, text: str = "a.1") -> None:
+def know(apply: Apply, known: SimpleTokenProvider, text: str = "a.1") -> None:
     """The front learns whose token it is."""
-    known.ask(text, lambda _: None)
+    known.resolve(text, lambda _: None)
     apply.answer(apply.read()[0], b"alice")
 
 
 def test_apply_is_asked_once_however_many_wait(apply: Apply) -> None:
     known = make(apply)
     said: list[object] = []
-    assert known.find("a.1") is None
+    assert known.cached_user("a.1") is None
     for _ in range(3):
-        known.ask("a.1", said.append)
+        known.resolve("a.1", said.append)
     sequence, op, body = apply.read()
     assert (op, body) == (Op.TOKEN, b"a.1")
     apply.answer(sequence, b"alice")
     assert said == [b"alice"] * 3
-    assert known.find("a.1") == b"alice"
+    assert known.cached_user("a.1") == b"alice"
     assert not apply.asked()
 
 
@@ -80,10 +80,10 @@ def test_a16_a_token_that_is_none_is_refused_and_not_remembered(apply: Apply) ->
     known = make(apply)
     said: list[object] = []
     for _ in range(2):
-        known.ask("a.1", said.append)
+        known.resolve("a.1", said.append)
         text = errors.INVALID_AUTH_TOKEN.message.encode()
         apply.answer(apply.read()[0], text, errors.INVALID_AUTH_TOKEN.code)
-    known.ask("\udcff", said.append)
+    known.resolve("\udcff", said.append)
     assert said == [errors.INVALID_AUTH_TOKEN] * 3
     assert not apply.asked()
 
@@ -96,7 +96,7 @@ def test_a11_apply_hears_of_a_token_that_is_used_once_in_a_period(apply: Apply) 
         apply.clock.advance(1.0)
         assert known.epoch != epoch, "whoever remembers whose it is asks again"
         for _ in range(3):
-            assert known.find("a.1") == b"alice", "calls do not wait for it"
+            assert known.cached_user("a.1") == b"alice", "calls do not wait for it"
         sequence, op, _ = apply.read()
         assert op == Op.TOKEN
         apply.answer(sequence, b"alice")
@@ -106,7 +106,7 @@ def test_a_token_that_is_not_used_is_forgotten(apply: Apply) -> None:
     known = make(apply, ttl_s=1)
     know(apply, known)
     apply.clock.advance(0.25)
-    assert known.find("a.1") is None
+    assert known.cached_user("a.1") is None
     assert apply.clock.running == []
 
 
@@ -114,21 +114,21 @@ def test_one_that_has_ended_meanwhile_is_forgotten(apply: Apply) -> None:
     known = make(apply)
     know(apply, known)
     apply.clock.advance(1.0)
-    known.find("a.1")
+    known.cached_user("a.1")
     epoch = known.epoch
     apply.answer(apply.read()[0], b"no", errors.INVALID_AUTH_TOKEN.code)
-    assert known.find("a.1") is None and known.epoch != epoch
+    assert known.cached_user("a.1") is None and known.epoch != epoch
 
 
 def test_not_too_many_calls_wait(apply: Apply, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens, "MAX_HELD", 2)
+    monkeypatch.setattr(tokens, "MAX_WAITING", 2)
     known = make(apply)
     said: list[object] = []
     for _ in range(3):
-        known.ask("a.1", said.append)
+        known.resolve("a.1", said.append)
     assert said == [errors.REQUEST_TOO_MANY_REQUESTS]
     apply.answer(apply.read()[0], b"alice")
-    known.ask("a.2", said.append)
+    known.resolve("a.2", said.append)
     assert said == [errors.REQUEST_TOO_MANY_REQUESTS, b"alice", b"alice"]
 
 
@@ -151,7 +151,7 @@ def test_a10_a_new_token_has_16_letters_and_is_made_by_the_log(apply: Apply) -> 
 def test_without_a_kind_of_tokens_nobody_has_a_valid_one(apply: Apply) -> None:
     known = NoTokens(apply.calls)
     said: list[object] = []
-    known.ask("", said.append)
+    known.resolve("", said.append)
     known.issue("alice", b"hash", 3, said.append)
     sequence, op, _ = apply.read()
     assert op == Op.AUTH_STATUS

@@ -4,7 +4,14 @@ import orjson
 import pytest
 
 from kvorum.errors import Code
-from kvorum.node.front.console.cluster import FRESH_S, OLD_S, SOON_S, ClusterView, report, said
+from kvorum.node.front.console.cluster import (
+    CACHE_TTL_S,
+    MAX_WAIT_S,
+    STALE_AFTER_S,
+    ClusterView,
+    parse_report_response,
+    report,
+)
 from kvorum.node.links.frames import Process
 from kvorum.pb.rpc_pb2 import Member
 from tests.fakes import Clock
@@ -28,11 +35,11 @@ class Others:
         self.asked = []
         self.kept = []
 
-    def ask(self, urls, since, token, done):
-        self.asked.append((urls[0], since, done))
+    def request_report(self, urls, since, token, on_done):
+        self.asked.append((urls[0], since, on_done))
 
-    def forget(self, but):
-        self.kept = [urls[0] for urls in but]
+    def close_except(self, keep):
+        self.kept = [urls[0] for urls in keep]
 
 
 class World:
@@ -57,7 +64,7 @@ class World:
 
     def show(self, since=0):
         pages = []
-        self.view.show(since, "", lambda page: pages.append(orjson.loads(page)))
+        self.view.get_page(since, "", lambda page: pages.append(orjson.loads(page)))
         return pages
 
 
@@ -89,32 +96,32 @@ def test_many_pages_cost_what_one_does(world):
     assert all(len(one) == 1 for one in pages)
     assert len(world.show()) == 1
     assert world.lists == 1
-    world.clock.advance(FRESH_S)
+    world.clock.advance(CACHE_TTL_S)
     world.show()
     assert world.lists == 2
 
 
 def test_a_page_does_not_wait_for_a_silent_member(world):
     first = world.show()
-    world.clock.advance(SOON_S / 2)
+    world.clock.advance(MAX_WAIT_S / 2)
     second = world.show()
-    world.clock.advance(SOON_S / 2)
+    world.clock.advance(MAX_WAIT_S / 2)
     assert [[one["error"] for one in page["members"]] for page in first + second] == [["", None, BEGINS]] * 2
     third = world.show()
     assert third == []
     world.others.asked[0][2]("timed out")
     assert [one["error"] for one in third[0]["members"]] == ["", "timed out", BEGINS]
     assert (len(first), len(second), world.lists) == (1, 1, 1)
-    world.clock.advance(FRESH_S)
+    world.clock.advance(CACHE_TTL_S)
     world.show()
-    world.clock.advance(SOON_S)
+    world.clock.advance(MAX_WAIT_S)
     assert world.lists == 2
 
 
 def test_samples_are_asked_for_once_and_kept_while_a_member_is_away(world):
     world.show()
     world.others.asked[0][2]({"samples": [{"at": 5}, {"at": 15}], "id": "a2"})
-    world.clock.advance(FRESH_S)
+    world.clock.advance(CACHE_TTL_S)
     pages = world.show(10)
     assert world.others.asked[1][1] == 15
     world.others.asked[1][2]("away")
@@ -126,7 +133,7 @@ def test_what_a_silent_member_said_before_is_not_told_as_its_state(world):
     world.others.asked[0][2]({"id": "a2", "leader": "a2", "term": 2})
     (page,) = world.show()
     assert page["members"][1]["leader"] == "a2"
-    world.clock.advance(FRESH_S)
+    world.clock.advance(CACHE_TTL_S)
     pages = world.show()
     world.others.asked[1][2]("away")
     assert "leader" not in pages[0]["members"][1]
@@ -135,9 +142,9 @@ def test_what_a_silent_member_said_before_is_not_told_as_its_state(world):
 def test_what_was_heard_long_ago_says_nothing_of_a_member_that_is_silent_now(world):
     world.show()
     world.others.asked[0][2]({"id": "a2", "leader": "a2", "samples": [{"at": 5}]})
-    world.clock.advance(OLD_S + 1)
+    world.clock.advance(STALE_AFTER_S + 1)
     pages = world.show()
-    world.clock.advance(SOON_S)
+    world.clock.advance(MAX_WAIT_S)
     shown = pages[0]["members"][1]
     assert (shown["error"], shown["samples"], "leader" in shown) == (None, [{"at": 5}], False)
 
@@ -146,7 +153,7 @@ def test_a_member_that_left_is_forgotten(world):
     world.show()
     world.others.asked[0][2]("away")
     del world.members[1]
-    world.clock.advance(FRESH_S)
+    world.clock.advance(CACHE_TTL_S)
     (page,) = world.show()
     assert [one["id"] for one in page["members"]] == ["a1", "a3"]
     assert "http://b" not in world.others.kept
@@ -168,4 +175,4 @@ def test_a_member_whose_processes_are_silent_says_so():
     ],
 )
 def test_answers_of_other_members(answer, meaning):
-    assert said(*answer) == meaning
+    assert parse_report_response(*answer) == meaning

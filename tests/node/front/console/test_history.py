@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.front.console.history import KEPT, REQUESTS, History, percentile_ms
+from kvorum.node.front.console.history import MAX_SAMPLES, REQUESTS, History, percentile_ms
 from kvorum.node.links.stats import SERIES, histogram
 
 BOUNDS = SERIES[REQUESTS].bounds
@@ -24,8 +24,8 @@ def figures(reads=(), puts=(), watchers=0):
 
 def test_rates_are_those_since_the_sample_before():
     history = History()
-    history.take(100, figures(reads=[0.001] * 10))
-    history.take(110, figures(reads=[0.001] * 30, puts=[0.004] * 20, watchers=3))
+    history.add_sample(100, figures(reads=[0.001] * 10))
+    history.add_sample(110, figures(reads=[0.001] * 30, puts=[0.004] * 20, watchers=3))
     first, second = history.since(0)
     assert first == {"at": 100, "watchers": 0, "db_size": 1000}
     assert (second["requests"], second["writes"], second["watchers"]) == (4.0, 2.0, 3)
@@ -35,16 +35,16 @@ def test_rates_are_those_since_the_sample_before():
 
 def test_a_process_that_began_anew_gives_no_rates():
     history = History()
-    history.take(100, figures(reads=[0.001] * 10))
-    history.take(110, figures(reads=[0.001] * 3))
-    history.take(120, figures(reads=[0.001] * 13))
+    history.add_sample(100, figures(reads=[0.001] * 10))
+    history.add_sample(110, figures(reads=[0.001] * 3))
+    history.add_sample(120, figures(reads=[0.001] * 13))
     assert ["requests" in sample for sample in history.since(0)] == [False, False, True]
 
 
 def test_nobody_asked_for_anything():
     history = History()
-    history.take(100, figures())
-    history.take(110, figures())
+    history.add_sample(100, figures())
+    history.add_sample(110, figures())
     assert history.since(100) == [
         {
             "at": 110,
@@ -61,10 +61,10 @@ def test_nobody_asked_for_anything():
 
 def test_half_an_hour_is_kept():
     history = History()
-    for at in range(3 * KEPT):
-        history.take(at, figures())
-    assert [sample["at"] for sample in history.since(0)] == list(range(2 * KEPT, 3 * KEPT))
-    assert [sample["at"] for sample in history.since(3 * KEPT - 2)] == [3 * KEPT - 1]
+    for at in range(3 * MAX_SAMPLES):
+        history.add_sample(at, figures())
+    assert [sample["at"] for sample in history.since(0)] == list(range(2 * MAX_SAMPLES, 3 * MAX_SAMPLES))
+    assert [sample["at"] for sample in history.since(3 * MAX_SAMPLES - 2)] == [3 * MAX_SAMPLES - 1]
 
 
 @pytest.mark.parametrize("part", [0.01, 0.5, 0.99, 1.0])

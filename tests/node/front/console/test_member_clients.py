@@ -24,7 +24,7 @@ def test_renewed_certificates_are_shown_to_other_members(tmp_path):
     async def report_of(port):
         for _ in range(8):  # it waits for a short time only, as a page does
             said = asyncio.get_running_loop().create_future()
-            others.ask([f"https://127.0.0.1:{port}"], 0, "", said.set_result)
+            others.request_report([f"https://127.0.0.1:{port}"], 0, "", said.set_result)
             answer = await asyncio.wait_for(said, DEADLINE_S)
             if isinstance(answer, dict):
                 break
@@ -33,13 +33,13 @@ def test_renewed_certificates_are_shown_to_other_members(tmp_path):
     async def test():
         with Serving(unary={REPORT: tell}, ssl=server_context(settings(before.certificate("other"), before))) as other:
             assert await report_of(other.port) == {"term": 3}
-            others.forget([])
+            others.close_except([])
         renewed = after.certificate("own")
         shutil.copy(renewed.certificate, own.certificate)
         shutil.copy(renewed.key, own.key)
         shutil.copy(after.file, before.file)
         with Serving(unary={REPORT: tell}, ssl=server_context(settings(after.certificate("other"), after))) as other:
             assert await report_of(other.port) == {"term": 3}
-            others.forget([])
+            others.close_except([])
 
     asyncio.run(test())

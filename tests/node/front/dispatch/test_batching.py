@@ -7,12 +7,12 @@ import itertools
 import pytest
 
 from kvorum.node.front.dispatch.batching import (
-    GATHERED_S,
-    HELD_S,
+    LATE_FACTOR,
     MAX_AWAITED,
+    MAX_GATHER_S,
+    MAX_HOLD_S,
+    MIN_LATE_S,
     MIN_SKIPPED,
-    SHORT_S,
-    WORTH_WAITING,
     Batcher,
 )
 
@@ -50,7 +50,7 @@ class Harness:
         if self.gathered:
             self.sent.append(self.gathered)
             self.gathered = 0
-            self.pace.left(self.now, self.waiting)
+            self.pace.on_sent(self.now, self.waiting)
 
     def give_way(self) -> None:
         self.gave_way_after.append(len(self.sent))
@@ -62,15 +62,15 @@ class Harness:
     def ask(self, count: int = 1, *, is_lone: bool = False) -> None:
         for _ in range(count):
             self.gathered += 1
-            if not self.pace.is_set:
-                self.pace.set(self.now, is_lone=is_lone)
-            elif self.gathered == self.pace.wanted:
+            if not self.pace.is_scheduled:
+                self.pace.schedule(self.now, is_only_request=is_lone)
+            elif self.gathered == self.pace.target_size:
                 self.leave()
 
     def answer(self) -> None:
         """The last batch."""
         self.now += TOOK_S
-        self.pace.answered(self.now, self.sent[-1], self.gathered)
+        self.pace.on_response(self.now, self.sent[-1], self.gathered)
 
     def wait(self) -> None:
         """Until the next timer."""
@@ -122,7 +122,7 @@ def test_half_of_the_clients_do_not_wait_for_the_others(h: Harness) -> None:
 
 
 def test_where_that_is_no_use_all_wait(h: Harness) -> None:
-    h.pace.set_least(0)
+    h.pace.set_min_pipelined(0)
     h.ask()
     h.leave()
     h.ask(10 * LEAST)
@@ -159,12 +159,12 @@ def test_what_comes_while_a_batch_is_under_way_leaves_with_those_who_are_answere
 
 def test_nobody_waits_long_for_a_batch_that_takes_its_time(h: Harness) -> None:
     h.ask(is_lone=True)
-    h.now += HELD_S / 4
+    h.now += MAX_HOLD_S / 4
     h.ask()
     h.wait()
     assert h.sent == [1, 1]
-    assert h.now == pytest.approx(100.0 + HELD_S)
-    h.now += HELD_S
+    assert h.now == pytest.approx(100.0 + MAX_HOLD_S)
+    h.now += MAX_HOLD_S
     h.ask()
     assert len(h.soon) == 1
 
@@ -175,12 +175,12 @@ def test_those_who_do_not_come_are_awaited_ever_more_rarely(h: Harness) -> None:
         h.ask(2)
         h.leave()
         h.answer()
-        if h.pace.wanted != LEAST:
+        if h.pace.target_size != LEAST:
             awaited.append(turn)
             before = h.now
             h.ask()
             h.wait()
-            assert h.now - before == pytest.approx(GATHERED_S)
+            assert h.now - before == pytest.approx(MAX_GATHER_S)
             h.answer()
     gaps = [after - before for before, after in itertools.pairwise(awaited)]
     assert len(gaps) >= 2
@@ -192,22 +192,22 @@ def test_who_comes_late_is_not_awaited_again(h: Harness) -> None:
     h.leave()
     h.answer()
     h.ask()
-    h.now += 1.1 * max(SHORT_S, WORTH_WAITING * TOOK_S)
+    h.now += 1.1 * max(MIN_LATE_S, LATE_FACTOR * TOOK_S)
     h.ask()
     assert h.sent == [2, 2]
     h.answer()
-    assert h.pace.wanted == LEAST
+    assert h.pace.target_size == LEAST
 
 
 def test_of_many_nobody_is_awaited(h: Harness) -> None:
     h.ask(MAX_AWAITED + 1)
     h.leave()
     h.answer()
-    assert h.pace.wanted == LEAST
+    assert h.pace.target_size == LEAST
 
 
 def test_a_pace_that_does_not_hold_sets_no_timer(h: Harness) -> None:
-    h.pace.holds = False
+    h.pace.is_enabled = False
     for is_answered in (False, True, True):
         h.ask(2)
         h.soon.pop()()
@@ -222,8 +222,8 @@ def test_a_persistent_pace_backs_off_only_after_repeated_misses(h: Harness) -> N
     h.leave()
     for count in (8, 7, 6):
         h.answer()
-        assert h.pace.wanted == count
+        assert h.pace.target_size == count
         h.ask(count - 1)
         h.wait()
     h.answer()
-    assert h.pace.wanted == LEAST
+    assert h.pace.target_size == LEAST

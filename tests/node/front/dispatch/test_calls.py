@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvorum import errors
 from kvorum.errors import Code, Status
 from kvorum.node.front.dispatch import calls as module
-from kvorum.node.front.dispatch.batching import LEAST_READS
+from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS
 from kvorum.node.front.dispatch.calls import BATCH_BYTES, MAX_CHANGES
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import (
@@ -53,7 +53,7 @@ class Harness:
             call_later=lambda _delay_s, callback: self.soon.append(callback),
             now=lambda: self.time,
             timeout_s=timeout_s,
-            late=late,
+            timeout_error=late,
         )
 
     def busy(self) -> None:
@@ -108,9 +108,9 @@ def test_others_are_awaited_when_all_of_a_batch_is_answered() -> None:
         h.calls.read(h.sink, token, Op.RANGE, b"")
     pace = h.calls._read_batcher
     h.answer(*[(FIRST_READ_SEQUENCE + number, 0, b"") for number in (0, 1)])
-    assert pace.wanted == LEAST_READS
+    assert pace.target_size == MIN_PIPELINED_READS
     h.answer((FIRST_READ_SEQUENCE + 2, 0, b""))
-    assert pace.wanted == 2 + 2
+    assert pace.target_size == 2 + 2
 
 
 def pieces(sequence: int, *given: bytes) -> list[bytes]:
@@ -131,7 +131,7 @@ def test_a_large_reply_is_put_together_for_who_wants_it_whole() -> None:
         assert h.sink.said == []
         h.calls.on_piece(frame)
     assert h.sink.said == [(5, b"one two three")]
-    assert h.calls.waiting == 1
+    assert h.calls.in_flight == 1
 
 
 def test_the_wire_takes_a_large_reply_as_it_comes() -> None:
@@ -153,7 +153,7 @@ def test_the_wire_takes_a_large_reply_as_it_comes() -> None:
     rest, trailers = peer.taken()
     assert rest.payload == b"two"
     assert peer.status(trailers) == (0, "")
-    assert h.calls.waiting == 0
+    assert h.calls.in_flight == 0
 
 
 def test_a_client_that_wants_gzip_gets_a_large_reply_as_one() -> None:
@@ -182,7 +182,7 @@ def test_reads_are_numbered_apart() -> None:
     )
     h.answer((FIRST_READ_SEQUENCE, 0, b"read"), (1, 0, b"written"))
     assert h.sink.said == [(1, b"read"), (2, b"written")]
-    assert h.calls.waiting == 0
+    assert h.calls.in_flight == 0
 
 
 def test_errors_and_parts_reach_the_sink_and_an_unknown_answer_does_not() -> None:
@@ -301,7 +301,7 @@ def test_p12_a_batch_that_raft_lost_times_out_though_later_ones_were_answered() 
     assert h.sink.said == [(0, *errors.TIMEOUT)] * 2
     h.time = 20.0
     h.calls.expire()
-    assert (h.sink.said[2:], h.calls.waiting, h.calls.oldest_proposal_s) == ([], 0, None)
+    assert (h.sink.said[2:], h.calls.in_flight, h.calls.oldest_proposal_s) == ([], 0, None)
 
 
 def test_p12_why_a_request_is_late_depends_on_when_it_was_sent() -> None:
@@ -310,7 +310,7 @@ def test_p12_why_a_request_is_late_depends_on_when_it_was_sent() -> None:
     h.turn()
     h.time = 1.0
     h.calls.propose(h.sink, 2, Op.COMPACT, b"")
-    h.calls.change(h.sink, 3, Op.MEMBER_ADD, b"")
+    h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"")
     h.calls.read(h.sink, 4, Op.TXN_READ, b"")
     h.turn()
     h.time = 20.0
@@ -374,8 +374,8 @@ def test_a_change_is_sent_at_once_in_a_batch_of_its_own() -> None:
     h = Harness()
     h.busy()
     h.calls.propose(h.sink, 1, Op.PUT, b"a")
-    h.calls.change(h.sink, 2, Op.MEMBER_ADD, b"m")
-    h.calls.change(h.sink, 3, Op.MOVE_LEADER, b"l")
+    h.calls.send_change(h.sink, 2, Op.MEMBER_ADD, b"m")
+    h.calls.send_change(h.sink, 3, Op.MOVE_LEADER, b"l")
     assert h.sent == [
         (
             Process.RAFT,
@@ -397,7 +397,7 @@ def test_an_answered_change_ends_no_older_request_s_wait() -> None:
     h.calls.propose(h.sink, 1, Op.PUT, b"a")
     h.calls.read(h.sink, 2, Op.MEMBER_LIST, b"")
     h.turn()
-    h.calls.change(h.sink, 3, Op.MEMBER_ADD, b"m")
+    h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
     h.answer((FIRST_CHANGE_SEQUENCE, 0, b"yes"))
     assert h.calls.proposal_bytes == 1
     h.time = 7.1
@@ -407,14 +407,14 @@ def test_an_answered_change_ends_no_older_request_s_wait() -> None:
 
 def test_a_change_times_out_but_for_a_transfer_which_raft_ends() -> None:
     h = Harness(timeout_s=7)
-    h.calls.change(h.sink, 1, Op.MEMBER_ADD, b"m")
-    h.calls.change(h.sink, 2, Op.MOVE_LEADER, b"l")
+    h.calls.send_change(h.sink, 1, Op.MEMBER_ADD, b"m")
+    h.calls.send_change(h.sink, 2, Op.MOVE_LEADER, b"l")
     h.time = 7.1
     h.calls.expire()
     assert h.sink.said == [(1, *errors.TIMEOUT)]
     h.answer((FIRST_CHANGE_SEQUENCE, 0, b"late"), (FIRST_CHANGE_SEQUENCE + 1, 0, b"moved"))
     assert h.sink.said[1:] == [(2, b"moved")]
-    h.calls.change(h.sink, 3, Op.MEMBER_ADD, b"m")
+    h.calls.send_change(h.sink, 3, Op.MEMBER_ADD, b"m")
     h.calls.fail_all()
     h.time = 20.0
     h.calls.expire()
@@ -424,11 +424,11 @@ def test_a_change_times_out_but_for_a_transfer_which_raft_ends() -> None:
 def test_changes_under_way_are_bounded() -> None:
     h = Harness()
     for token in range(MAX_CHANGES + 1):
-        h.calls.change(h.sink, token, Op.MEMBER_ADD, b"m")
+        h.calls.send_change(h.sink, token, Op.MEMBER_ADD, b"m")
     assert h.sink.said == [(MAX_CHANGES, *errors.REQUEST_TOO_MANY_REQUESTS)]
     assert len(h.sent) == MAX_CHANGES
     h.answer((FIRST_CHANGE_SEQUENCE, 0, b""))
-    h.calls.change(h.sink, 0, Op.MEMBER_ADD, b"m")
+    h.calls.send_change(h.sink, 0, Op.MEMBER_ADD, b"m")
     assert len(h.sent) == MAX_CHANGES + 1
 
 

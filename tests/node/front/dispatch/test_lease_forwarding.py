@@ -5,7 +5,7 @@ import pytest
 from kvorum import errors
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import lease_forwarding as module
-from kvorum.node.front.dispatch.lease_forwarding import REPEAT_S
+from kvorum.node.front.dispatch.lease_forwarding import RETRY_S
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Kind, Process, pack_frame
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, LINEARIZABLE, NOT_LEADER, READ, REPLY, Op
 from tests.fakes import Sink
@@ -36,7 +36,7 @@ class Harness:
         self.reads = self.calls.leader_reads
 
     def ask(self, token: int, *, flags: int = 0) -> None:
-        self.reads.ask(self.sink, token, Op.LEASE_KEEP_ALIVE, b"body%d" % token, flags)
+        self.reads.query(self.sink, token, Op.LEASE_KEEP_ALIVE, b"body%d" % token, flags)
 
     def turn(self) -> None:
         soon, self.soon = self.soon, []
@@ -88,7 +88,7 @@ def test_a_leader_s_front_asks_its_own_apply(h: Harness) -> None:
     assert (process, body) == (Process.APPLY, b"body1")
     h.answer(sequence, body=b"reply")
     assert h.said() == [(1, b"reply")]
-    assert len(h.reads) == h.calls.waiting == 0
+    assert len(h.reads) == h.calls.in_flight == 0
 
 
 def test_L12_another_member_s_front_asks_through_raft_once_a_turn(h: Harness) -> None:
@@ -106,7 +106,7 @@ def test_L12_another_member_s_front_asks_through_raft_once_a_turn(h: Harness) ->
     assert h.said() == [(2, b"reply"), (1, Code.UNKNOWN, "no")]
     h.answer(first[1], body=b"twice")
     assert h.said() == []
-    assert len(h.reads) == h.calls.waiting == 0
+    assert len(h.reads) == h.calls.in_flight == 0
 
 
 def test_without_a_leader_a_question_waits_for_one(h: Harness) -> None:
@@ -131,16 +131,16 @@ def test_another_leader_is_asked_at_once_and_either_s_answer_counts(h: Harness) 
     assert (process, body) == (Process.APPLY, b"body2")
     h.answer(sequence, body=b"own")
     assert h.said() == [(1, b"late"), (2, b"own")]
-    assert h.calls.waiting == 0
+    assert h.calls.in_flight == 0
 
 
 def test_what_is_not_answered_is_asked_again(h: Harness) -> None:
     h.reads.on_leader(OTHER)
     h.ask(1)
     first = h.asked()
-    h.pass_s(REPEAT_S / 2)
+    h.pass_s(RETRY_S / 2)
     assert h.asked() == []
-    h.pass_s(REPEAT_S / 2)
+    h.pass_s(RETRY_S / 2)
     assert h.asked() == first
 
 
@@ -148,7 +148,7 @@ def test_the_own_apply_answers_whatever_it_is_asked(h: Harness) -> None:
     h.reads.on_leader(ME)
     h.ask(1)
     h.asked()
-    h.pass_s(3 * REPEAT_S)
+    h.pass_s(3 * RETRY_S)
     assert h.asked() == []
 
 
@@ -179,7 +179,7 @@ def test_L12_the_end_of_the_request_timeout(h: Harness, leader: int, status: err
     assert h.said() == [(1, *status)]
     h.pass_s(1)
     assert h.said() == [(2, *status)]
-    assert len(h.reads) == h.calls.waiting == 0
+    assert len(h.reads) == h.calls.in_flight == 0
 
 
 def test_the_questions_of_a_front_are_bounded(h: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,7 @@ def test_P16_a_stopping_member_ends_them(h: Harness) -> None:
     h.ask(2)
     h.calls.fail_all()
     assert h.said() == [(1, *errors.STOPPED), (2, *errors.STOPPED)]
-    assert h.calls.waiting == 0
+    assert h.calls.in_flight == 0
 
 
 def test_the_header_names_the_front_that_asks(h: Harness) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 
-from kvorum.node.front.dispatch.slow_log import METHODS, SlowCallLog, Stats, stats_of
+from kvorum.node.front.dispatch.slow_log import METHODS, CallStats, SlowCallLog, call_stats
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.request_text import MAX_KEY_BYTES, MAX_TEXT_CHARS, format_request, range_count
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, MORE, REPLY, Op
@@ -150,7 +150,7 @@ def test_calls_that_fail_or_time_out_are_told_and_one_part_of_an_answer_is_no_en
     h = Harness()
     h.calls.propose(h.client, 1, Op.COMPACT, message(CompactionRequest(revision=1, physical=True)))
     h.calls.propose(h.client, 2, Op.PUT, b"\n\1a")
-    h.calls.change(h.client, 3, Op.MEMBER_ADD, b"")
+    h.calls.send_change(h.client, 3, Op.MEMBER_ADD, b"")
     h.turn()
     h.time += 1
     h.answer((1, MORE, b""))
@@ -170,20 +170,20 @@ def test_streams_and_the_members_own_requests_are_not_told() -> None:
     h.turn()
     h.time += 1
     h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""), (1, 0, b""))
-    assert (h.lines, h.calls.waiting) == ([], 0)
+    assert (h.lines, h.calls.in_flight) == ([], 0)
 
 
 def test_a_question_to_the_leader_is_told_from_when_it_was_asked() -> None:
     h = Harness()
-    h.calls.leader_reads.ask(h.client, 1, Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
-    h.calls.leader_reads.ask(h.client, 2, Op.LEASE_KEEP_ALIVE, b"")
+    h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, message(LeaseTimeToLiveRequest(ID=1)))
+    h.calls.leader_reads.query(h.client, 2, Op.LEASE_KEEP_ALIVE, b"")
     h.time += 2
     h.calls.leader_reads.on_leader(1)  # this member
     h.answer((FIRST_READ_SEQUENCE, 0, b""), (FIRST_READ_SEQUENCE + 1, 0, b""))
     ((told,), h.lines) = (h.lines, [])
     assert (told["response type"], told["time spent"]) == ("/etcdserverpb.Lease/LeaseTimeToLive", "2s")
     h.calls.leader_reads.on_leader(0)
-    h.calls.leader_reads.ask(h.client, 1, Op.LEASE_TIME_TO_LIVE, b"")
+    h.calls.leader_reads.query(h.client, 1, Op.LEASE_TIME_TO_LIVE, b"")
     h.time += 7
     h.calls.expire()
     assert h.methods() == ["LeaseTimeToLive"]
@@ -242,11 +242,11 @@ TXN_TEXT = (
 def test_counts_and_sizes_are_the_references(
     op: Op, request_: Message, reply: Message | None, expected: tuple[Any, ...]
 ) -> None:
-    assert stats_of(op, message(request_), b"" if reply is None else message(reply)) == expected
+    assert call_stats(op, message(request_), b"" if reply is None else message(reply)) == expected
 
 
 def test_a_range_that_is_no_protobuf_is_told_without_its_content() -> None:
-    assert stats_of(Op.RANGE, b"\xff\xff", b"") == Stats(0, 2, 0, 0, "")
+    assert call_stats(Op.RANGE, b"\xff\xff", b"") == CallStats(0, 2, 0, 0, "")
 
 
 @pytest.mark.parametrize("count", [0, 1, 127, 128, 0x2020, 1 << 20, (1 << 35) + 5])

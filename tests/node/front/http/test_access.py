@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.node.front.http.access import Access, host_name
+from kvorum.node.front.http.access import HttpAccess, host_name
 from tests.http_fake import FakeExchange
 
 METHODS = "POST, GET, OPTIONS, PUT, DELETE"
@@ -21,7 +21,7 @@ def cors(origin: str) -> dict[str, str]:
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
 def test_j28_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> None:
     exchange = FakeExchange("GET", "/", headers)
-    request = Access(cors=origins).admit(exchange)
+    request = HttpAccess(cors=origins).admit(exchange)
     assert request is not None
     request.not_found()
     assert exchange.reply_headers == {
@@ -33,7 +33,7 @@ def test_j28_any_origin(origins: tuple[str, ...], headers: dict[str, str]) -> No
 
 def test_j28_a_listed_origin_is_named() -> None:
     exchange = FakeExchange("GET", "/", {"Origin": "http://a.b"})
-    request = Access(cors=["http://a.b", "http://c.d"]).admit(exchange)
+    request = HttpAccess(cors=["http://a.b", "http://c.d"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"")
     assert exchange.reply_headers == cors("http://a.b")
@@ -42,7 +42,7 @@ def test_j28_a_listed_origin_is_named() -> None:
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
 def test_j29_another_origin_is_served_without_cors_headers(headers: dict[str, str]) -> None:
     exchange = FakeExchange("GET", "/", headers)
-    request = Access(cors=["http://a.b"]).admit(exchange)
+    request = HttpAccess(cors=["http://a.b"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"x")
     assert (exchange.status, exchange.reply_headers) == (200, {})
@@ -51,14 +51,14 @@ def test_j29_another_origin_is_served_without_cors_headers(headers: dict[str, st
 @pytest.mark.parametrize("path", ["/v3/kv/range", "/nowhere", "*"])
 def test_j28_options_on_any_path_is_empty(path: str) -> None:
     exchange = FakeExchange("OPTIONS", path)
-    assert Access().admit(exchange) is None
+    assert HttpAccess().admit(exchange) is None
     assert (exchange.status, exchange.reply, exchange.reply_headers) == (200, b"", cors("*"))
 
 
 @pytest.mark.parametrize("host", ["evil.com", "evil.com:2379", "", "localhost.evil.com", "[::2]:2379"])
 def test_j30_a_host_that_is_not_listed(host: str) -> None:
     exchange = FakeExchange("GET", "/health", {"Host": host, "Origin": "http://x.y"})
-    assert Access(hosts=["localhost", "::1"]).admit(exchange) is None
+    assert HttpAccess(hosts=["localhost", "::1"]).admit(exchange) is None
     assert exchange.status == 421
     assert b"CVE-2018-5702" in exchange.reply
     assert not any(name.startswith("access-control") for name in exchange.reply_headers)
@@ -66,21 +66,21 @@ def test_j30_a_host_that_is_not_listed(host: str) -> None:
 
 @pytest.mark.parametrize("host", ["localhost", "localhost:2379", "[::1]:2379"])
 def test_j30_a_listed_host(host: str) -> None:
-    assert Access(hosts=["localhost", "::1"]).admit(FakeExchange("GET", "/health", {"Host": host})) is not None
+    assert HttpAccess(hosts=["localhost", "::1"]).admit(FakeExchange("GET", "/health", {"Host": host})) is not None
 
 
 @pytest.mark.parametrize("hosts", [(), ("*",), ("a", "*")])
 def test_j30_everything_is_allowed(hosts: tuple[str, ...]) -> None:
-    assert Access(hosts=hosts).admit(FakeExchange("GET", "/", {"Host": "evil.com"})) is not None
+    assert HttpAccess(hosts=hosts).admit(FakeExchange("GET", "/", {"Host": "evil.com"})) is not None
 
 
 def test_j30_a_request_without_a_host_is_not_listed() -> None:
-    assert Access(hosts=["localhost"]).admit(FakeExchange("GET", "/")) is None
+    assert HttpAccess(hosts=["localhost"]).admit(FakeExchange("GET", "/")) is None
 
 
 def test_j30_tls_is_not_checked() -> None:
     exchange = FakeExchange("GET", "/", {"Host": "evil.com"})
-    assert Access(hosts=["localhost"], tls=True).admit(exchange) is not None
+    assert HttpAccess(hosts=["localhost"], tls=True).admit(exchange) is not None
 
 
 @pytest.mark.parametrize(
@@ -119,6 +119,6 @@ def test_j29_an_unlisted_origin_cannot_call_the_api(
     method: str, kind: dict[str, str], source: dict[str, str], admitted: bool
 ) -> None:
     exchange = FakeExchange(method, "/v3/kv/put", {"Host": "member:2379", **kind, **source})
-    assert Access().admit(exchange) is not None
-    assert (Access(cors=["http://a.b"]).admit(exchange) is not None) == admitted
+    assert HttpAccess().admit(exchange) is not None
+    assert (HttpAccess(cors=["http://a.b"]).admit(exchange) is not None) == admitted
     assert (exchange.status == 403) != admitted

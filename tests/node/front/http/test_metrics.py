@@ -18,7 +18,7 @@ from kvorum.errors import CODE_NAMES, Code
 from kvorum.json.routes import METHODS
 from kvorum.node.front.http.exporter import render
 from kvorum.node.front.http.metrics import client_request_metrics, grpc_metrics, grpc_type, member_metrics
-from kvorum.node.front.http.process_metrics import metrics_of
+from kvorum.node.front.http.process_metrics import process_metrics_of
 from kvorum.node.links.frames import Process
 from kvorum.node.links.stats import SERIES, MetricValues, SeriesType, histogram
 from kvorum.wire.server_connection import Route
@@ -240,7 +240,7 @@ def test_the_member_as_labels() -> None:
 
 
 def test_figures_of_this_process() -> None:
-    figures = metrics_of([os.getpid()])
+    figures = process_metrics_of([os.getpid()])
     assert {name for name in figures if name.startswith("process_")} == {
         name for name in OWN if name.startswith("process_")
     }
@@ -265,7 +265,7 @@ def test_cpu_and_memory_add_up_and_descriptors_are_of_the_fullest_process(tmp_pa
     fake_proc(tmp_path, 7, start=5 * ticks_per_s, resident_pages=1, fds=3, limit="10")
     fake_proc(tmp_path, 8, start=2 * ticks_per_s, resident_pages=2, fds=6, limit="100")
     fake_proc(tmp_path, 9, start=9 * ticks_per_s, resident_pages=3, fds=6, limit="1000")
-    assert metrics_of([7, 8, 9, 9, 404], str(tmp_path)) == {
+    assert process_metrics_of([7, 8, 9, 9, 404], str(tmp_path)) == {
         "os_fd_limit": 10,
         "os_fd_used": 3,
         "process_cpu_seconds_total": 3 * 200 / ticks_per_s,
@@ -278,19 +278,19 @@ def test_cpu_and_memory_add_up_and_descriptors_are_of_the_fullest_process(tmp_pa
 
 
 def test_processes_that_are_gone_have_no_figures(tmp_path: Path) -> None:
-    assert metrics_of([404], str(tmp_path)) == {}
+    assert process_metrics_of([404], str(tmp_path)) == {}
 
 
 @pytest.mark.parametrize("missing", ["stat", "limits", "fd"])
 def test_a_process_that_goes_while_it_is_read_has_no_figures(tmp_path: Path, missing: str) -> None:
     fake_proc(tmp_path, 7, start=1, resident_pages=1, fds=0, limit="10")
     (tmp_path / "7" / missing).rename(tmp_path / "gone")
-    assert metrics_of([7], str(tmp_path)) == {}
+    assert process_metrics_of([7], str(tmp_path)) == {}
 
 
 def test_a_limit_that_cannot_be_read_does_not_cost_the_page(tmp_path: Path) -> None:
     fake_proc(tmp_path, 7, start=1, resident_pages=1, fds=1, limit="unlimited")
-    assert metrics_of([7], str(tmp_path)) == {}
+    assert process_metrics_of([7], str(tmp_path)) == {}
 
 
 def test_no_sample_beside_those_of_the_series() -> None:

@@ -10,10 +10,10 @@ import pytest
 
 from kvorum.json.gateway import JsonGateway
 from kvorum.node.flags.command_line import HIDDEN
-from kvorum.node.front.http.access import Access
-from kvorum.node.front.http.health_checks import Done, HealthChecks
+from kvorum.node.front.http.access import HttpAccess
+from kvorum.node.front.http.health_checks import HealthChecks, OutcomeCallback
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
-from kvorum.node.front.http.scrapes import takes_gzip
+from kvorum.node.front.http.scrapes import accepts_gzip
 from kvorum.node.links.frames import Process
 from kvorum.pb.rpc_pb2 import AlarmType
 from tests.fakes import Clock
@@ -43,22 +43,22 @@ class FakeMember:
             Process.APPLY: {"applied": 9, "metrics": {"etcd_mvcc_put_total": 3}},
         }
 
-    def range(self, serializable: bool, done: Done) -> None:
+    def probe_range(self, serializable: bool, on_done: OutcomeCallback) -> None:
         name = "serializable" if serializable else "linearizable"
         self.probed.append(name)
         answer = self.read_errors.get(serializable)
         if name in self.silent:
-            self.held.append(lambda: done(answer))
+            self.held.append(lambda: on_done(answer))
         else:
-            done(answer)
+            on_done(answer)
 
-    def alarms(self, done: Callable[[Sequence[int] | None], None]) -> None:
+    def fetch_alarms(self, on_done: Callable[[Sequence[int] | None], None]) -> None:
         self.probed.append("alarms")
         if "alarms" not in self.silent:
-            done(self.active)
+            on_done(self.active)
 
-    def storage(self, done) -> None:
-        done(*self.storage_errors)
+    def fetch_storage_errors(self, on_done) -> None:
+        on_done(*self.storage_errors)
 
     def has_leader(self) -> bool:
         return self.leader
@@ -69,8 +69,8 @@ class FakeMember:
     def cluster_version(self) -> str | None:
         return self.version
 
-    def gather(self, done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
-        done(self.states)
+    def gather_states(self, on_done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
+        on_done(self.states)
 
     def processes(self) -> Sequence[int]:
         return (Process.RAFT, Process.APPLY, Process.WATCH)
@@ -92,7 +92,7 @@ class World:
         gateway = JsonGateway(
             unary={}, streams={}, call_later=self.clock.call_later, run_in_thread=run_inline, message_bytes=1000
         )
-        self.client = ClientHttp(Access(), self.pages, gateway)
+        self.client = ClientHttp(HttpAccess(), self.pages, gateway)
         self.metrics = MetricsHttp(self.pages)
 
     def ask(self, target: str, method: str = "GET", headers: dict[str, str] | None = None) -> FakeExchange:
@@ -302,7 +302,7 @@ def test_checks_are_counted_by_outcome(world: World) -> None:
     world.ask("/livez")
     world.member.read_errors = {True: "x"}
     world.ask("/livez")
-    counts = world.pages.figures()["etcd_server_healthchecks_total"]
+    counts = world.pages.metrics()["etcd_server_healthchecks_total"]
     assert counts == [[["serializable_read", "success", "livez"], 1], [["serializable_read", "error", "livez"], 1]]
     assert b'etcd_server_healthcheck{name="serializable_read",type="livez"} 0\n' in world.ask("/metrics").reply
 
@@ -323,7 +323,7 @@ def test_another_spelling_of_a_path_is_sent_to_the_clean_one(world: World) -> No
     assert world.ask("//v3/kv/range", "POST").reply_headers["location"] == "/v3/kv/range"
     assert world.ask("/v3").reply_headers["location"] == "/v3/"
     without_gateway = FakeExchange("GET", "/v3")
-    ClientHttp(Access(), world.pages, None).handle(without_gateway)
+    ClientHttp(HttpAccess(), world.pages, None).handle(without_gateway)
     assert without_gateway.status == 404
 
 
@@ -356,7 +356,7 @@ def test_ht16_metrics_zipped_when_asked(world: World) -> None:
     ],
 )
 def test_ht16_accept_encoding(accept: str, zipped: bool) -> None:
-    assert takes_gzip(accept) == zipped
+    assert accepts_gzip(accept) == zipped
 
 
 def test_ht17_debug_vars(world: World) -> None:
@@ -396,7 +396,7 @@ def test_j17_below_v3_the_gateway_answers(world: World) -> None:
 
 
 def test_j20_without_the_gateway(world: World) -> None:
-    client = ClientHttp(Access(), world.pages, None)
+    client = ClientHttp(HttpAccess(), world.pages, None)
     for path, status in (("/v3/kv/range", 404), ("/v3/", 404), ("/health", 200)):
         exchange = FakeExchange("GET", path)
         client.handle(exchange)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from kvorum.node.front.http.interfaces import States
-from kvorum.node.front.http.scrapes import Scrapes
+from kvorum.node.front.http.scrapes import ScrapeQueue
 from kvorum.node.links.frames import Process
 from kvorum.wire.exchange import Request
 from tests.http_fake import FakeExchange, HeldThread
@@ -22,8 +22,8 @@ class SlowMember(FakeMember):
         super().__init__()
         self.gathering: list[Callable[[States], None]] = []
 
-    def gather(self, done: Callable[[States], None]) -> None:
-        self.gathering.append(done)
+    def gather_states(self, on_done: Callable[[States], None]) -> None:
+        self.gathering.append(on_done)
 
     def answer(self, puts: int) -> None:
         """The processes answer the first gathering."""
@@ -34,7 +34,7 @@ class World:
     def __init__(self) -> None:
         self.member = SlowMember()
         self.thread = HeldThread()
-        self.scrapes = Scrapes(self.member, dict, self.thread.run)
+        self.scrapes = ScrapeQueue(self.member, dict, self.thread.run)
 
     def scrape(self, encoding: str = "") -> FakeExchange:
         exchange = FakeExchange("GET", "/metrics", {"Accept-Encoding": encoding})

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from kvorum import errors, methods
 from kvorum.errors import Status
-from kvorum.node.front.member import MAX_SEEN, Limits, Member
+from kvorum.node.front.member import MAX_CACHED_METADATA, Limits, Member
 from kvorum.node.front.services import auth, cluster, kv, lease
 from kvorum.node.links.frames import HEADER_BYTES, Kind
 from kvorum.node.links.requests import (
@@ -41,18 +41,18 @@ class Tokens:
         self.epoch = 0
         self.asked: dict[str, Callable[[bytes | Status], None]] = {}
 
-    def find(self, text: str) -> bytes | None:
-        return ANN if text == "hers" else None
+    def cached_user(self, token: str) -> bytes | None:
+        return ANN if token == "hers" else None
 
-    def ask(self, text: str, done: Callable[[bytes | Status], None]) -> None:
-        self.asked[text] = done
+    def resolve(self, token: str, on_done: Callable[[bytes | Status], None]) -> None:
+        self.asked[token] = on_done
 
 
 class Passwords:
     max_cost = 16
 
-    def hash(self, password: str, done: Callable[[str | Status], None]) -> None:
-        done(f"hash of {password}")
+    def hash(self, password: str, on_done: Callable[[str | Status], None]) -> None:
+        on_done(f"hash of {password}")
 
 
 class ClientSink(Sink):
@@ -63,7 +63,7 @@ class ClientSink(Sink):
         self.peer_common_name = peer_common_name
         self.gone: Callable[[], None] | None = None
 
-    def when_gone(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
         self.gone = gone
 
 
@@ -76,9 +76,9 @@ class Front:
         self.member.tokens = self.tokens
         self.sink = ClientSink()
         self.unary = {
-            **kv.unary(self.member),
-            **auth.unary(self.member, Passwords()),
-            **cluster.unary(self.member, max_learners=1, unix_s=lambda: 0.0),
+            **kv.unary_handlers(self.member),
+            **auth.unary_handlers(self.member, Passwords()),
+            **cluster.unary_handlers(self.member, max_learners=1, unix_s=lambda: 0.0),
         }
 
     def turn_users(self, on: bool) -> None:
@@ -104,7 +104,7 @@ class Front:
 
     def answer(self, code: int = 0, text: str = "") -> None:
         """Apply answers what was asked last."""
-        *_, sequence = self.calls._waiting
+        *_, sequence = self.calls._in_flight
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, len(text), code) + text.encode())
 
 
@@ -119,11 +119,11 @@ def test_what_apply_told_of_users_is_newer_than_what_it_said_when_it_began_to_se
     """The two come on links of their own, in any order."""
     front = Front()
     front.calls.on_serving(True)
-    assert front.calls.with_users
+    assert front.calls.auth_enabled
     front = Front()
     front.turn_users(False)
     front.calls.on_serving(True)
-    assert not front.calls.with_users, "A18: a token would be refused that means nothing"
+    assert not front.calls.auth_enabled, "A18: a token would be refused that means nothing"
 
 
 PUT = rpc.PutRequest(key=b"a")
@@ -179,7 +179,7 @@ def test_a55_the_name_in_a_certificate(front: Front) -> None:
     front.sink = ClientSink("cert")
     front.call(methods.PUT, PUT)
     assert front.take()[1] == b""
-    front.member.knows_certificates = True
+    front.member.client_cert_auth = True
     front.call(methods.PUT, PUT)
     assert front.take()[1] == pack_user("cert", 0, AuthMethod.CERTIFICATE)
     front.call(methods.PUT, PUT, token="hers")
@@ -191,7 +191,7 @@ def test_a55_the_name_in_a_certificate(front: Front) -> None:
 
 def test_each_keep_alive_says_who_asks_by_the_token_of_its_stream(front: Front) -> None:
     front.calls.leader_reads.on_leader(1)
-    stream: Any = lease.keep_alive(front.member)(Stream(), Head({"token": ("new",)}))
+    stream: Any = lease.keep_alive_opener(front.member)(Stream(), Head({"token": ("new",)}))
     for _ in range(2):
         stream.on_message(rpc.LeaseKeepAliveRequest(ID=7).SerializeToString())
         front.tokens.asked.pop("new")(ANN)
@@ -254,7 +254,7 @@ def test_a15_calls_with_the_same_metadata_are_known_again(front: Front) -> None:
     put(front.sink, 5, head, body)
     assert front.sink.take() == [(5, *errors.NO_LEADER)]
     front.member.leader = 1
-    front.tokens.find = lambda _text: None  # type: ignore[method-assign]
+    front.tokens.cached_user = lambda _text: None  # type: ignore[method-assign]
     front.tokens.epoch += 1
     put(front.sink, 5, head, body)
     front.tokens.asked.pop("hers")(errors.INVALID_AUTH_TOKEN)
@@ -262,7 +262,7 @@ def test_a15_calls_with_the_same_metadata_are_known_again(front: Front) -> None:
 
 
 def test_equal_metadata_does_not_confuse_the_users_of_certificates(front: Front) -> None:
-    front.member.knows_certificates = True
+    front.member.client_cert_auth = True
     head = Head({})
     for name in ("ann", "bob", None) * 2:
         front.unary[methods.PUT](ClientSink(name), 5, head, PUT.SerializeToString())
@@ -284,9 +284,9 @@ def test_a_guarded_put_has_its_user_and_the_limits_of_any_txn(front: Front) -> N
 
 
 def test_what_is_kept_of_metadata_has_a_bound(front: Front) -> None:
-    for _ in range(MAX_SEEN + 10):
+    for _ in range(MAX_CACHED_METADATA + 10):
         front.call(methods.PUT, rpc.PutRequest(key=b"k"), token="hers")
-    assert len(front.member.seen) == 10
+    assert len(front.member.metadata_cache) == 10
 
 
 @pytest.mark.parametrize("name", [None, "ann"])
@@ -294,7 +294,7 @@ def test_a15_a_call_that_came_while_users_seemed_off_is_made_again_with_its_user
     """This member lagged behind: others have had users for long, and gave the token."""
     front = Front()
     front.sink.peer_common_name = name
-    front.member.knows_certificates = name is not None
+    front.member.client_cert_auth = name is not None
     metadata = {} if name else {"token": "hers"}
     for path, request, op in ((methods.PUT, PUT, Op.PUT), (methods.RANGE, rpc.RangeRequest(key=b"a"), Op.RANGE)):
         front.turn_users(False)

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 
 from kvorum import API_VERSION, errors
 from kvorum.errors import Code
-from kvorum.node.front.member import GuardedHandler, Limits, Member
+from kvorum.node.front.member import Limits, Member, UnaryHandler
 from kvorum.node.front.services import cluster, maintenance
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import LINEARIZABLE, READ, REPLY, Op
@@ -50,9 +50,9 @@ class Front:
         )
         member = self.member = Member(MEMBER, CLUSTER, Limits(1_572_864, 128, 2, 7.0), calls)
         self.sink = Sink()
-        self.unary: dict[str, GuardedHandler] = {
-            **cluster.unary(member, max_learners=3, unix_s=lambda: NOW_S),
-            **maintenance.unary(member, self.states),
+        self.unary: dict[str, UnaryHandler] = {
+            **cluster.unary_handlers(member, max_learners=3, unix_s=lambda: NOW_S),
+            **maintenance.unary_handlers(member, self.states),
         }
 
     def call(self, method: str, request: Message | bytes) -> list[tuple[object, ...]]:

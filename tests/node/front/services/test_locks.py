@@ -14,7 +14,7 @@ from kvorum import errors, methods
 from kvorum.errors import Code
 from kvorum.node.front.dispatch.calls import Sink
 from kvorum.node.front.grpc_latency import GrpcLatency
-from kvorum.node.front.services.locks import LockService, Observation
+from kvorum.node.front.services.locks import LockService, ObserveStream
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -40,7 +40,7 @@ class Caller:
         self.gone: Callable[[], None] = lambda: None
         self.answers: list[Any] = []
 
-    def when_gone(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
         self.gone = gone
 
     def reply(self, _token: int, message: bytes) -> None:
@@ -66,7 +66,7 @@ class Front:
             (methods.DELETE_RANGE, DeleteRangeRequest),
         ):
             self.locks.handlers[path] = self._keeper(kind)
-        self.unary = self.locks.unary()
+        self.unary = self.locks.unary_handlers()
 
     def _keeper(self, kind: Any) -> Any:
         return lambda sink, token, _caller, message: self.asked.append((sink, token, kind.FromString(message)))
@@ -101,7 +101,7 @@ class Front:
         assert self.watches == 2 and not self.asked
         return caller
 
-    def observing(self) -> tuple[Observation, Stream]:
+    def observing(self) -> tuple[ObserveStream, Stream]:
         stream = Stream()
         call = self.locks.observe(stream, Head())
         assert call is not None
@@ -205,7 +205,7 @@ def test_a_compaction_under_the_watch_makes_the_caller_look_again(front: Front) 
 
 def test_a_stopping_member_ends_the_waits_and_gives_the_places_back(front: Front) -> None:
     caller = front.waiting()
-    front.service.end_all()
+    front.service.close_all()
     assert leaves(front.take()) and not caller.answers
     front.answer(TxnResponse())
     assert caller.answers == [tuple(errors.STOPPED)]
@@ -216,7 +216,7 @@ def test_WP11_a_wait_that_wants_a_leader_ends_without_one(front: Front) -> None:
     other = front.lock()
     front.answer(front.entered(front.older))
     front.answer(front.seen(OWN, OLDER))
-    front.service.end_leaderless()
+    front.service.close_leaderless()
     front.answer(errors.TIMEOUT)  # its place could not be given back
     assert caller.answers == [tuple(errors.NO_LEADER)]
     assert not other.answers and front.watches == 2
@@ -261,7 +261,7 @@ def test_nothing_is_left_for_the_collector_of_cycles(front: Front, waits: bool) 
     try:
         caller = front.waiting() if waits else front.lock()
         if waits:
-            front.service.end_all()
+            front.service.close_all()
         front.answer(errors.TIMEOUT)
         assert len(caller.answers) == 1
         ended = weakref.ref(caller)

@@ -8,9 +8,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import Code
-from kvorum.node.front.auth.passwords import GONE
-from kvorum.node.front.auth.tokens import MemberTokens
-from kvorum.node.front.member import ANYONE
+from kvorum.node.front.auth.passwords import WORKER_EXITED
+from kvorum.node.front.auth.tokens import SimpleTokenProvider
+from kvorum.node.front.member import ANONYMOUS
 from kvorum.node.front.services.auth import Authenticator
 from kvorum.node.links.requests import Op
 from kvorum.pb.internal_pb2 import Login
@@ -27,7 +27,7 @@ class Connection(Sink):
         super().__init__()
         self.gone: Callable[[], None] = lambda: None
 
-    def when_gone(self, _token: int, gone: Callable[[], None]) -> None:
+    def on_abandon(self, _token: int, gone: Callable[[], None]) -> None:
         self.gone = gone
 
 
@@ -36,13 +36,13 @@ class Front:
         self.apply = Apply()
         self.worker = Worker()
         self.connection = Connection()
-        tokens = MemberTokens(self.apply.calls, self.apply.clock.call_later, 300)
+        tokens = SimpleTokenProvider(self.apply.calls, self.apply.clock.call_later, 300)
         self.logins = Authenticator(self.apply.calls, tokens, self.worker.passwords)
 
     def begin(self) -> int:
         """A client logs in; the read that asks for the hash."""
         request = AuthenticateRequest(name="älice", password="secret")
-        self.logins.authenticate(self.connection, 5, ANYONE, request.SerializeToString())
+        self.logins.authenticate(self.connection, 5, ANONYMOUS, request.SerializeToString())
         sequence, op, body = self.apply.read()
         assert (op, body) == (Op.PASSWORD, "älice".encode())
         return sequence
@@ -81,9 +81,9 @@ def test_what_goes_wrong_on_the_way_reaches_the_client(front: Front) -> None:
     front.apply.answer(front.begin(), text.encode(), errors.AUTH_NOT_ENABLED.code)
     assert front.connection.take() == [(5, *errors.AUTH_NOT_ENABLED)]
     front.apply.answer(front.begin(), HASH)
-    front.worker.passwords.on_worker_gone()
-    assert front.connection.take() == [(5, *GONE)]
-    front.logins.authenticate(front.connection, 5, ANYONE, b"\xff\xff")
+    front.worker.passwords.on_worker_exit()
+    assert front.connection.take() == [(5, *WORKER_EXITED)]
+    front.logins.authenticate(front.connection, 5, ANONYMOUS, b"\xff\xff")
     ((_, code, _),) = front.connection.take()
     assert code == Code.INTERNAL
 
@@ -94,7 +94,7 @@ def test_a_login_and_a_token_lookup_survive_a_leader_change(front: Front) -> Non
     front.apply.answer(front.apply.read()[0], HASH)
     assert (front.connection.said, front.worker.passwords.waiting) == ([], 1)
     found = []
-    front.logins.tokens.ask("token.9", found.append)
+    front.logins.tokens.resolve("token.9", found.append)
     front.apply.answer(front.apply.read()[0], *changed)
     front.apply.answer(front.apply.read()[0], b"user")
     assert found == [b"user"]

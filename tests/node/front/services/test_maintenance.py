@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum import errors
-from kvorum.node.front.services.maintenance import UNKNOWN_METHOD, read_target
+from kvorum.node.front.services.maintenance import UNKNOWN_METHOD, parse_target_version
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import BATCH, LINEARIZABLE, READ, RECORD, Op
 from kvorum.pb.rpc_pb2 import DowngradeRequest
@@ -41,7 +41,7 @@ VALIDATE, ENABLE, CANCEL = DowngradeRequest.VALIDATE, DowngradeRequest.ENABLE, D
     ],
 )
 def test_MA26_what_is_read_as_a_version(version: str, target: str | None) -> None:
-    assert read_target(version) == target
+    assert parse_target_version(version) == target
 
 
 @pytest.mark.parametrize("action", [VALIDATE, ENABLE])

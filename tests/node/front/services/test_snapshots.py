@@ -18,9 +18,9 @@ from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.services.snapshots import (
     MAX_PER_KEYSPACE,
     MAX_SNAPSHOTS,
-    RESERVED,
+    RESERVED_SLOTS,
     SnapshotCall,
-    Snapshots,
+    SnapshotService,
     close_in_thread,
 )
 from kvorum.node.links.frames import BACKUP, BACKUP_REQUEST
@@ -33,15 +33,15 @@ class FrontUnderTest:
     """The service with apply's part in the test's hands; work aside waits for `run`."""
 
     def __init__(self, directory: Path) -> None:
-        calls: Any = SimpleNamespace(with_users=False, read=lambda sink, *_, **__: sink.reply(0, b""))
+        calls: Any = SimpleNamespace(auth_enabled=False, read=lambda sink, *_, **__: sink.reply(0, b""))
         self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), calls)
         self.asked: list[int] = []
         self.aside: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
-        self.service = Snapshots(
+        self.service = SnapshotService(
             self.member,
             lambda payload: self.asked.extend(BACKUP_REQUEST.unpack(payload)[:1]),
             lambda work, done: self.aside.append((work, done)),
-            free=lambda file: self.aside.append((partial(os.close, file), lambda _: None)),
+            close_file=lambda file: self.aside.append((partial(os.close, file), lambda _: None)),
         )
         self.path = directory / "backup-16-1"
 
@@ -55,7 +55,7 @@ class FrontUnderTest:
     def made(self, data: bytes) -> None:
         """Apply has written the file for the oldest ask."""
         self.path.write_bytes(data + sha256(data).digest())
-        self.service.on_answer(BACKUP.pack(self.asked.pop(0), True) + str(self.path).encode(), 0)
+        self.service.on_backup_result(BACKUP.pack(self.asked.pop(0), True) + str(self.path).encode(), 0)
 
     def run(self) -> None:
         while self.aside:
@@ -157,7 +157,7 @@ def test_freeing_a_file_closes_it() -> None:
 def test_no_file(front: FrontUnderTest) -> None:
     stream = Stream()
     front.open(stream)
-    front.service.on_answer(BACKUP.pack(front.asked[0], False) + b"the disk is full", 0)
+    front.service.on_backup_result(BACKUP.pack(front.asked[0], False) + b"the disk is full", 0)
     assert stream.ended == Status(errors.Code.UNKNOWN, "the disk is full")
     assert front.nothing_left()
 
@@ -187,6 +187,9 @@ def test_tenants_leave_slots_for_moves_and_for_the_cluster(front: FrontUnderTest
 
     greedy = keyspace()
     assert sum(is_admitted(greedy, 1) for _ in range(MAX_SNAPSHOTS)) == MAX_PER_KEYSPACE
-    assert sum(is_admitted(keyspace(), 2) for _ in range(MAX_SNAPSHOTS)) == MAX_SNAPSHOTS - RESERVED - MAX_PER_KEYSPACE
-    assert sum(is_admitted(keyspace(), 3, INTERNAL_USER) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2
-    assert sum(is_admitted(front.member, 0) for _ in range(MAX_SNAPSHOTS)) == RESERVED // 2
+    assert (
+        sum(is_admitted(keyspace(), 2) for _ in range(MAX_SNAPSHOTS))
+        == MAX_SNAPSHOTS - RESERVED_SLOTS - MAX_PER_KEYSPACE
+    )
+    assert sum(is_admitted(keyspace(), 3, INTERNAL_USER) for _ in range(MAX_SNAPSHOTS)) == RESERVED_SLOTS // 2
+    assert sum(is_admitted(front.member, 0) for _ in range(MAX_SNAPSHOTS)) == RESERVED_SLOTS // 2

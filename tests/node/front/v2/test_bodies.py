@@ -14,7 +14,7 @@ from tests.kvorum.wire.test_http1 import connect, read_to_the_end, read_until
 
 class Site:
     def __init__(self):
-        self.bodies, self.shared, self.exchanges, self.gone = bodies.Bodies(), bytes(20 * MIB), [], 0
+        self.bodies, self.shared, self.exchanges, self.gone = bodies.BodyTransfers(), bytes(20 * MIB), [], 0
 
     def handle(self, exchange):
         self.exchanges.append(exchange)

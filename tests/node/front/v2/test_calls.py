@@ -78,7 +78,7 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
 def test_values_that_wait_for_a_password_check_are_limited(monkeypatch):
     monkeypatch.setattr(calls, "MAX_UNVERIFIED_BYTES", 1000)
     front, waiting = Front(), []
-    front.calls.passwords.check = lambda _password, _hashed, done: waiting.append(done)
+    front.calls.passwords.verify = lambda _password, _hashed, done: waiting.append(done)
 
     def send():
         request = v2.Request(v2.Action.GET, value=bytes(600))

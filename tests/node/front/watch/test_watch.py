@@ -417,7 +417,7 @@ def test_WP11_WP12_WP13_a_lost_leader_ends_the_streams_that_wanted_one(world: Wo
     others = [front.open(metadata={"hasleader": ("false", "true")}), front.open()]
     for client in (wanting, *others):
         created(world, client)
-    front.service.end_leaderless()
+    front.service.close_leaderless()
     assert wanting.status == errors.NO_LEADER
     world.put()
     world.run()
@@ -427,7 +427,7 @@ def test_WP11_WP12_WP13_a_lost_leader_ends_the_streams_that_wanted_one(world: Wo
 def test_P16_a_stopping_member_ends_every_stream(world: World) -> None:
     clients = [world.fronts[0].open() for _ in range(3)]
     created(world, clients[0])
-    world.fronts[0].service.end_all()
+    world.fronts[0].service.close_all()
     assert [client.status for client in clients] == [errors.STOPPED] * 3
     world.run()
     assert world.registry.watchers == 0 and not world.fronts[0].deliveries.streams
@@ -438,7 +438,7 @@ def test_W25_requests_keep_their_order_while_apply_says_who_may_watch(
 ) -> None:
     asked: list[Any] = []
     calls = world.fronts[0].member.calls
-    monkeypatch.setattr(calls, "with_users", True)
+    monkeypatch.setattr(calls, "auth_enabled", True)
     monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: asked.append(sink))
     client.create(key=b"a")
     client.create(key=b"b")

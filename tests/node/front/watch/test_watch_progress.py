@@ -218,7 +218,7 @@ def test_no_progress_is_asked_for_twice_at_a_time(world: World, client: Client) 
     link = world.fronts[0].deliveries_link
     link.outlet.granted = link.outlet.position
     world.pass_time(10 * INTERVAL_S)
-    assert len(world.fronts[0].deliveries._asked) == 1
+    assert len(world.fronts[0].deliveries._pending_markers) == 1
 
 
 def test_ended_streams_do_not_pile_up_in_the_timer(world: World) -> None:

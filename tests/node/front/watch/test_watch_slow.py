@@ -76,11 +76,11 @@ def test_a_reply_that_was_cut_short_is_kept_once_for_all_streams_and_not_asked_f
     world = World()
     clients = slow_catch_up(world, 5, 40)
     front = world.fronts[0]
-    assert 19_000 < front.deliveries.owed_bytes < 25_000
+    assert 19_000 < front.deliveries.retained_bytes < 25_000
     position = front.deliveries_link.outlet.position
     replies = [read_all(world, client) for client in clients]
     assert front.deliveries_link.outlet.position - position < 5 * 40 * 100, "nothing comes twice from watch"
-    assert front.deliveries.owed_bytes == 0
+    assert front.deliveries.retained_bytes == 0
     for one in replies:
         got = by_watch(one)
         assert len(got) == 40 and all(revisions[-1] == 21 for revisions in got.values())
@@ -91,7 +91,7 @@ def test_what_is_kept_is_let_go(how: str) -> None:
     world = World()
     (client,) = slow_catch_up(world, 1, 40)
     deliveries = world.fronts[0].deliveries
-    assert deliveries.owed_bytes
+    assert deliveries.retained_bytes
     if how == "cancel":
         for watch_id in range(40):
             client.cancel(watch_id)
@@ -101,14 +101,14 @@ def test_what_is_kept_is_let_go(how: str) -> None:
         client.handler.on_cancel(None)
     else:
         read_all(world, client)
-    assert deliveries.owed_bytes == 0
+    assert deliveries.retained_bytes == 0
 
 
 def test_no_more_is_kept_than_allowed_and_nothing_is_lost_by_it() -> None:
     world = World()
-    world.fronts[0].deliveries.max_owed_bytes = 10_000
+    world.fronts[0].deliveries.max_retained_bytes = 10_000
     (client,) = slow_catch_up(world, 1, 40)
-    assert world.fronts[0].deliveries.owed_bytes == 0
+    assert world.fronts[0].deliveries.retained_bytes == 0
     got = by_watch(read_all(world, client))
     assert all(revisions[-1] == 21 for revisions in got.values())
 
@@ -221,7 +221,7 @@ def test_requests_faster_than_their_answers_stop_the_reading() -> None:
         else:
             client.progress()
     assert not client.reading
-    assert len(world.fronts[0].deliveries._asked) == MAX_PENDING
+    assert len(world.fronts[0].deliveries._pending_markers) == MAX_PENDING
     assert len(client.held) == 1000 - MAX_PENDING
     world.run()
     assert client.reading and not client.held

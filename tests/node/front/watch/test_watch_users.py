@@ -31,7 +31,7 @@ def test_A30_a_create_that_may_be_is_answered_though_users_are_on(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = world.fronts[0].member.calls
-    monkeypatch.setattr(calls, "with_users", True)
+    monkeypatch.setattr(calls, "auth_enabled", True)
     monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.reply(0, b""))
     world.with_users = True
     assert not created(world, client, key=b"a").canceled
@@ -41,7 +41,7 @@ def test_a_permission_check_that_cannot_be_made_closes_the_stream(
     world: World, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = world.fronts[0].member.calls
-    monkeypatch.setattr(calls, "with_users", True)
+    monkeypatch.setattr(calls, "auth_enabled", True)
     monkeypatch.setattr(calls, "read", lambda sink, *_args, **_options: sink.fail(0, *errors.LEADER_CHANGED))
     client.create()
     world.run()
