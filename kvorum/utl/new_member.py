@@ -24,7 +24,7 @@ from kvorum.node.membership import Membership, Row
 from kvorum.node.raft.core.change import encode_conf_state
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.start import METADATA
-from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
+from kvorum.node.raft.wal.disk import DiskDirectory, sync_directory_tree
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.start.first_start import check_founder, founder
@@ -135,6 +135,6 @@ def _fill(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, 
         # Entry 1 keeps its term, so that members whose sources differ in their terms still have the same log.
         wal.append([], HardState(term, 0, FOUNDED.index))
         wal.sync()
-    keep_names(wal_path)
-    keep_names(Path(db_path))
+    sync_directory_tree(wal_path)
+    sync_directory_tree(Path(db_path))
     return revision

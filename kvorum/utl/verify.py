@@ -71,7 +71,7 @@ class _Checks:
         self._replay = read_log(Path(self._wal_path))
         if self._replay is None:
             raise DataDirError(f"there is no WAL in {self._wal_path}; if it is elsewhere, specify --wal-dir")
-        torn = "; the next start drops an unacknowledged torn write" if self._replay.torn else ""
+        torn = "; the next start drops an unacknowledged torn write" if self._replay.is_torn else ""
         index = self._replay.entries.last_index
         return f"last entry {index} in term {self._replay.entries.term_of(index)}{torn}"
 

@@ -14,7 +14,7 @@ from kvorum.node.raft.wal.errors import LogDamaged, LogError
 from kvorum.node.raft.wal.newest import check_newest, find_newest
 from kvorum.node.raft.wal.record import Record, RecordReader, RecordType
 from kvorum.node.raft.wal.segment import segments_among
-from kvorum.node.raft.wal.tail import TailEnd, ending
+from kvorum.node.raft.wal.tail import TailEnd, classify_tail
 from kvorum.telemetry.log import Logger
 
 _RECORD_TYPE: Final = re.compile(rb"(?<=%c)[\x01-%c]\0\0\0" % (records.PAD, max(RecordType)))
@@ -87,7 +87,7 @@ def _segment_records(name: str, reader: RecordReader, *, is_last: bool) -> Itera
     data = reader.data
     while True:
         yield from reader
-        verdict = ending(data, reader.offset, reader.chain)
+        verdict = classify_tail(data, reader.offset, reader.chain)
         if verdict is TailEnd.CLEAN or (verdict is TailEnd.TORN and is_last):
             return
         yield LogDamaged(name, reader.offset, "record checksum mismatch")

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from kvorum.node.links.requests import iter_batches
-from kvorum.node.raft.proposals import HeldBatch, Proposals
+from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch
 from kvorum.timers import CallLater, Timer
 
 IN_FLIGHT_S: Final = 0.02
@@ -40,25 +40,25 @@ class Batching:
         self,
         now: Callable[[], float],
         is_quorum_near: Callable[[], bool],
-        is_cpu_short: Callable[[], bool],
+        is_cpu_saturated: Callable[[], bool],
         call_later: CallLater | None,
         wake: Callable[[], None],
     ) -> None:
         self._now = now
         self._is_quorum_near = is_quorum_near
-        self._is_cpu_short = is_cpu_short
+        self._is_cpu_saturated = is_cpu_saturated
         self._call_later = call_later
         self._wake = wake
         self._index = 0  # of the entry in flight; 0 if there is none
         self._proposed_at = 0.0
         self._requests = 0
         self._timer: Timer | None = None
-        self._will_recheck = False
+        self._is_recheck_scheduled = False
         self._earlier_origins: set[int] = set()
         self.origins: set[int] = set()
         """The members whose clients wait for the last entry."""
 
-    def on_proposed(self, index: int, proposals: Sequence[HeldBatch]) -> None:
+    def on_proposed(self, index: int, proposals: Sequence[QueuedBatch]) -> None:
         """The leader appended these proposals, up to entry `index`."""
         self._index = index
         self._proposed_at = self._now()
@@ -72,41 +72,41 @@ class Batching:
             self._timer.cancel()
             self._timer = None
 
-    def on_commit(self, commit: int, held: Proposals) -> None:
+    def on_commit(self, commit: int, held: ProposalQueue) -> None:
         """Starts to linger if the entry in flight is now committed, and waiting pays."""
         if not 0 < self._index <= commit:
             return
         self._index = 0
         if held:
-            self._requests += _count(held)
-        is_spread = self._requests > 1 and len(self.origins | self._earlier_origins) > 1
-        if is_spread and self._call_later is not None and self._is_cpu_short():
+            self._requests += _count_requests(held)
+        has_many_origins = self._requests > 1 and len(self.origins | self._earlier_origins) > 1
+        if has_many_origins and self._call_later is not None and self._is_cpu_saturated():
             delay_s = min(LINGER_COMMITS * (self._now() - self._proposed_at), MAX_LINGER_S)
-            self._timer = self._call_later(delay_s, self._expire)
+            self._timer = self._call_later(delay_s, self._on_linger_expired)
 
-    def must_wait(self, commit: int, held: Proposals) -> bool:
+    def must_wait(self, commit: int, held: ProposalQueue) -> bool:
         """Whether the leader should keep holding proposals."""
         self.on_commit(commit, held)
-        if held.held_bytes >= FULL_BYTES:
+        if held.queued_bytes >= FULL_BYTES:
             return False
         if self._index:
-            left_s = self._proposed_at + IN_FLIGHT_S - self._now()
-            if left_s <= 0 or not self._is_quorum_near():
+            remaining_s = self._proposed_at + IN_FLIGHT_S - self._now()
+            if remaining_s <= 0 or not self._is_quorum_near():
                 return False
-            if not self._will_recheck and self._call_later is not None:
-                self._will_recheck = True  # never cancelled: one timer serves many entries
-                self._call_later(max(left_s, MIN_TIMER_S), self._recheck)
+            if not self._is_recheck_scheduled and self._call_later is not None:
+                self._is_recheck_scheduled = True  # never cancelled: one timer serves many entries
+                self._call_later(max(remaining_s, MIN_TIMER_S), self._recheck)
             return True
-        return self._timer is not None and _count(held) < min(self._requests, ENOUGH_REQUESTS)
+        return self._timer is not None and _count_requests(held) < min(self._requests, ENOUGH_REQUESTS)
 
     def _recheck(self) -> None:
-        self._will_recheck = False
+        self._is_recheck_scheduled = False
         self._wake()
 
-    def _expire(self) -> None:
+    def _on_linger_expired(self) -> None:
         self._timer = None
         self._wake()
 
 
-def _count(proposals: Iterable[HeldBatch]) -> int:
+def _count_requests(proposals: Iterable[QueuedBatch]) -> int:
     return sum([batch.size for proposal in proposals for batch in iter_batches(proposal.data)])

@@ -1,11 +1,11 @@
 """Rejects requests that some member could not apply, before they are proposed.
 
 Every proposal passes here, at the member that received it and again at the leader. Batches are parsed only while a
-capability is missing. A member counts with the capabilities that it published last, also while it is down. One that
-has never started does not count: it checks the cluster when it joins.
+capability is missing. A member counts with the capabilities that it published last, also while it is down. One that has
+never started does not count: it checks the cluster when it joins.
 
-Release 0.1.0 publishes nothing, and only its later builds have `PROBED`. Exactly those builds respond to a peer's query
-for their applied index, so that query serves as a probe.
+Release 0.1.0 publishes nothing, and only its later builds have `PROBED_CAPABILITIES`. Exactly those builds respond to a
+peer's query for their applied index, so that query serves as a probe.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from kvorum.node.capabilities import AUTH, DOWNGRADE, LEASE_CHECKPOINT, Capabili
 from kvorum.node.links.frames import Process
 from kvorum.node.links.requests import BATCH, RECORD, URGENT, Batch, is_urgent, iter_batches, iter_records, pack_batch
 from kvorum.node.membership import Membership
-from kvorum.node.raft.proposals import HeldBatch, Proposals
+from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch
 from kvorum.telemetry.log import Logger
 
-PROBED: Final = frozenset({AUTH.name, DOWNGRADE.name, LEASE_CHECKPOINT.name})
+PROBED_CAPABILITIES: Final = frozenset({AUTH.name, DOWNGRADE.name, LEASE_CHECKPOINT.name})
 
 GRACE_S: Final = 2.0
 """After a member connects, requests wait this long for it to publish or respond to the probe."""
@@ -43,7 +43,7 @@ class _Probe:
     responded: bool = False
 
 
-class _Missing(NamedTuple):
+class _MissingCapability(NamedTuple):
     capability: Capability
     status: Status
     is_final: bool
@@ -68,8 +68,8 @@ class CapabilityGate:
         self._now = now
         self._logger = logger
         self._probes: dict[int, _Probe] = {}
-        self._missing: list[_Missing] = []
-        self._waiting = Proposals()
+        self._missing: list[_MissingCapability] = []
+        self._waiting = ProposalQueue()
         self._logged: dict[str, Status] = {}
 
     def on_probe_response(self, member: int) -> None:
@@ -77,40 +77,42 @@ class CapabilityGate:
         if member in self._probes:
             self._probes[member].responded = True
 
-    def update(self, membership: Membership) -> list[HeldBatch]:
+    def update(self, membership: Membership) -> list[QueuedBatch]:
         """Call at each tick and when members have published. Returns the waiting proposals that may now proceed."""
         now = self._now()
         # A capability that the store already requires cannot be withheld: logins must work while a member is down.
         in_use = capabilities.required_by(membership.store_format)
         self._probes = {member: probe for member, probe in self._probes.items() if membership.get(member) is not None}
-        others = list(self._others(membership, now))
+        peers = list(self._peer_capabilities(membership, now))
         self._missing = []
         for capability in capabilities.CAPABILITIES:
-            lacking = [(text, is_final) for text, names, is_final in others if capability.name not in names]
+            lacking = [(text, is_final) for text, names, is_final in peers if capability.name not in names]
             if lacking and capability.name not in in_use and (capability.ops or capability.record_flags):
                 members = ", ".join(text for text, _ in lacking)
                 message = f'kvorum: capability "{capability.name}" requires an upgrade of {members}'
                 is_final = any(is_final for _, is_final in lacking)
-                self._missing.append(_Missing(capability, Status(Code.FAILED_PRECONDITION, message), is_final))
+                self._missing.append(
+                    _MissingCapability(capability, Status(Code.FAILED_PRECONDITION, message), is_final)
+                )
         return self.admit(self._waiting.take(now))
 
-    def admit(self, proposals: list[HeldBatch]) -> list[HeldBatch]:
+    def admit(self, proposals: list[QueuedBatch]) -> list[QueuedBatch]:
         """Returns the requests that every member can apply; the others are rejected, or wait for `update`."""
         if not self._missing:
             return proposals
         admitted = []
         for proposal in proposals:
-            for missing, data in self._split(proposal.data):
+            for missing, data in self._split_by_capability(proposal.data):
                 part = proposal._replace(data=data)
                 if missing is None:
                     admitted.append(part)
                 # Apply's proposals never wait: they are valid only under the current leader.
-                elif missing.is_final or part.sender == Process.APPLY or not self._waiting.hold(part):
+                elif missing.is_final or part.sender == Process.APPLY or not self._waiting.enqueue(part):
                     self._reject(next(iter_batches(data)), missing.status)
                     self._log_once(missing)
         return admitted
 
-    def _others(self, membership: Membership, now: float) -> Iterator[tuple[str, frozenset[str], bool]]:
+    def _peer_capabilities(self, membership: Membership, now: float) -> Iterator[tuple[str, frozenset[str], bool]]:
         """For each member that counts: its description, its capabilities, and whether its grace period is over."""
         for member in membership.members():
             if member.ID == self._id:
@@ -120,13 +122,17 @@ class CapabilityGate:
             if (release := capabilities.release_of(version)) is not None:
                 self._probes.pop(member.ID, None)
                 yield f"{name}, release {release.version})", release.capabilities, True
-            elif (probe := self._probe(member.ID, now)) is not None:
-                known = "release 0.1.0" if version else "release unknown"
-                yield f"{name}, {known})", PROBED if probe.responded else frozenset(), now >= probe.grace_until
+            elif (probe := self._probe_if_due(member.ID, now)) is not None:
+                release_text = "release 0.1.0" if version else "release unknown"
+                yield (
+                    f"{name}, {release_text})",
+                    PROBED_CAPABILITIES if probe.responded else frozenset(),
+                    now >= probe.grace_until,
+                )
             elif version:
                 yield f"{name}, release 0.1.0, unreachable)", frozenset(), True
 
-    def _probe(self, member: int, now: float) -> _Probe | None:
+    def _probe_if_due(self, member: int, now: float) -> _Probe | None:
         """Sends a probe if one is due. Returns the state of the latest connection, if there has been one."""
         probe = self._probes.get(member)
         since = self._connected_since(member)
@@ -138,7 +144,7 @@ class CapabilityGate:
                 self._send_probe(member)
         return probe
 
-    def _split(self, data: bytes) -> Iterator[tuple[_Missing | None, bytes]]:
+    def _split_by_capability(self, data: bytes) -> Iterator[tuple[_MissingCapability | None, bytes]]:
         """Splits batches into runs of records that lack the same capability, or none; request ids do not change."""
         for batch in iter_batches(data):
             flags = URGENT if is_urgent(data[batch.records_at - BATCH.size : batch.records_at]) else 0
@@ -148,14 +154,14 @@ class CapabilityGate:
                 yield missing, pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
                 sequence += len(records)
 
-    def _missing_for(self, record: bytes) -> _Missing | None:
+    def _missing_for(self, record: bytes) -> _MissingCapability | None:
         _, op, flags, _ = RECORD.unpack_from(record)
         for missing in self._missing:
             if op in missing.capability.ops or flags & missing.capability.record_flags:
                 return missing
         return None
 
-    def _log_once(self, missing: _Missing) -> None:
+    def _log_once(self, missing: _MissingCapability) -> None:
         if self._logged.get(missing.capability.name) != missing.status:
             self._logged[missing.capability.name] = missing.status
             self._logger.warn("rejected a request that a member does not support", error=missing.status.message)

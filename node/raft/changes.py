@@ -24,7 +24,7 @@ HEALTHY_S: Final = 5.0
 """A peer counts as healthy once it has been connected for longer than this."""
 
 
-CHANGES: Final = frozenset({Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE})
+MEMBER_CHANGE_OPS: Final = frozenset({Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE})
 
 
 class ChangeRequest(NamedTuple):
@@ -37,25 +37,25 @@ class ChangeRequest(NamedTuple):
     batch: bytes
 
 
-def asked(payload: bytes, at: int = 0) -> Iterator[ChangeRequest]:
-    """Decodes the requests of a CHANGES frame from offset `at`; each is a separate batch."""
-    for batch in iter_batches(payload, at):
+def decode_requests(payload: bytes, offset: int = 0) -> Iterator[ChangeRequest]:
+    """Decodes the requests of a CHANGES frame from offset `offset`; each is a separate batch."""
+    for batch in iter_batches(payload, offset):
         assert batch.size == 1, "a change of members shares its batch"
         length, op, _, _ = RECORD.unpack_from(payload, batch.records_at)
         body_at = batch.records_at + RECORD.size
         assert body_at + length == batch.end
-        whole = payload[at : batch.end]
-        at = batch.end
-        yield ChangeRequest(batch.origin, batch.first_sequence, op, payload[body_at : batch.end], whole)
+        batch_bytes = payload[offset : batch.end]
+        offset = batch.end
+        yield ChangeRequest(batch.origin, batch.first_sequence, op, payload[body_at : batch.end], batch_bytes)
 
 
-def passed_on(payload: bytes) -> ChangeRequest | None:
+def decode_forwarded_promotion(payload: bytes) -> ChangeRequest | None:
     """Decodes a learner promotion forwarded to the leader; None if the payload is anything else."""
-    ask = _sole(payload)
-    return ask if ask is not None and ask.op == Op.MEMBER_PROMOTE else None
+    request = _decode_single(payload)
+    return request if request is not None and request.op == Op.MEMBER_PROMOTE else None
 
 
-def _sole(payload: bytes) -> ChangeRequest | None:
+def _decode_single(payload: bytes) -> ChangeRequest | None:
     """Decodes a peer's batch of exactly one change; None if it is malformed."""
     body_at = BATCH.size + RECORD.size
     if len(payload) < body_at:
@@ -68,10 +68,10 @@ def _sole(payload: bytes) -> ChangeRequest | None:
         MemberChange.FromString(payload[body_at:])
     except DecodeError:
         return None
-    return next(asked(payload)) if op in CHANGES else None
+    return next(decode_requests(payload)) if op in MEMBER_CHANGE_OPS else None
 
 
-def is_proposal(entries: Sequence[Entry]) -> bool:
+def is_valid_proposal(entries: Sequence[Entry]) -> bool:
     """Whether a peer's proposal is well-formed: request batches, or one membership change.
 
     Request bodies are not validated: peers are trusted, and TLS authenticates them.
@@ -87,12 +87,15 @@ def is_proposal(entries: Sequence[Entry]) -> bool:
         change = decode_change(entries[0][3])
     except ValueError:
         return False
-    ask = _sole(change.context)
-    if ask is None:
+    request = _decode_single(change.context)
+    if request is None:
         return False
-    asked_for = MemberChange.FromString(ask.body)
+    member_change = MemberChange.FromString(request.body)
     # The core ignores a change with ID 0, but the member list would gain an entry.
-    return bool(asked_for.ID or ask.op != Op.MEMBER_ADD) and conf_change(ask.op, asked_for, ask.batch) == change
+    return (
+        bool(member_change.ID or request.op != Op.MEMBER_ADD)
+        and conf_change(request.op, member_change, request.batch) == change
+    )
 
 
 def conf_change(op: int, change: MemberChange, batch: bytes) -> ConfChange:
@@ -111,7 +114,7 @@ def conf_change(op: int, change: MemberChange, batch: bytes) -> ConfChange:
     return ConfChange(((type_, change.ID),), context=batch)
 
 
-class Conditions(NamedTuple):
+class ClusterView(NamedTuple):
     """The receiving member's view of the cluster when a change is requested.
 
     `connected_since`: the connection time of each connected peer, in monotonic seconds like `now`. `matches`: on the
@@ -126,63 +129,63 @@ class Conditions(NamedTuple):
     strict: bool
 
 
-def refusal(op: int, change: MemberChange, here: Conditions) -> Status | None:
+def check_change(op: int, change: MemberChange, view: ClusterView) -> Status | None:
     """The error that prevents proposing the change, or None. Validity is checked when it is applied.
 
     Only the leader decides a promotion; other members return NOT_LEADER, and the caller forwards it.
     """
     match op:
         case Op.MEMBER_PROMOTE:
-            return _may_promote(change.ID, here)
-        case Op.MEMBER_ADD if here.strict:
-            return _may_add(change, here)
-        case Op.MEMBER_REMOVE if here.strict:
-            return _may_remove(change.ID, here)
+            return _check_promote(change.ID, view)
+        case Op.MEMBER_ADD if view.strict:
+            return _check_add(change, view)
+        case Op.MEMBER_REMOVE if view.strict:
+            return _check_remove(change.ID, view)
         case _:
             return None
 
 
-def _may_add(change: MemberChange, here: Conditions) -> Status | None:
+def _check_add(change: MemberChange, view: ClusterView) -> Status | None:
     """Growing from one voter to two is allowed, or no cluster could grow (M12, M13)."""
-    voters = list(here.membership.voters())
-    sole = len(voters) == 1
+    voters = list(view.membership.voters())
+    is_single_voter = len(voters) == 1
     if not change.isLearner:
-        started = _started(voters)
-        if started < _quorum(len(voters) + 1) and not (sole and started == 1):
+        started = _count_started(voters)
+        if started < _quorum(len(voters) + 1) and not (is_single_voter and started == 1):
             return errors.MEMBER_NOT_ENOUGH_STARTED
-    if not sole and _connected(voters, here) < _quorum(len(voters) + 1):
+    if not is_single_voter and _count_healthy(voters, view) < _quorum(len(voters) + 1):
         return errors.UNHEALTHY
     return None
 
 
-def _may_remove(member_id: int, here: Conditions) -> Status | None:
+def _check_remove(member_id: int, view: ClusterView) -> Status | None:
     """A member that is down can be removed, since it is not part of the active quorum (M15)."""
-    member = here.membership.get(member_id)
+    member = view.membership.get(member_id)
     if member is not None and member.isLearner:
         return None
-    voters = list(here.membership.voters())
-    left = [voter for voter in voters if voter.ID != member_id]
-    if not left or _started(left) < _quorum(len(left)):
+    voters = list(view.membership.voters())
+    remaining = [voter for voter in voters if voter.ID != member_id]
+    if not remaining or _count_started(remaining) < _quorum(len(remaining)):
         return errors.MEMBER_NOT_ENOUGH_STARTED
-    if member_id != here.member_id and member_id not in here.connected_since:
+    if member_id != view.member_id and member_id not in view.connected_since:
         return None
-    if _connected(voters, here) - 1 < _quorum(len(voters) - 1):
+    if _count_healthy(voters, view) - 1 < _quorum(len(voters) - 1):
         return errors.UNHEALTHY
     return None
 
 
-def _may_promote(member_id: int, here: Conditions) -> Status | None:
+def _check_promote(member_id: int, view: ClusterView) -> Status | None:
     """The learner needs 90% of the leader's log; it counts as started (M24)."""
-    if not here.matches:
+    if not view.matches:
         return errors.NOT_LEADER
-    match = here.matches.get(member_id)
+    match = view.matches.get(member_id)
     if match is None:
         return errors.MEMBER_NOT_FOUND
-    if match * 10 < here.matches[here.member_id] * 9:
+    if match * 10 < view.matches[view.member_id] * 9:
         return errors.LEARNER_NOT_READY
-    if here.strict:
-        voters = list(here.membership.voters())
-        if _started(voters) + 1 < _quorum(len(voters) + 1):
+    if view.strict:
+        voters = list(view.membership.voters())
+        if _count_started(voters) + 1 < _quorum(len(voters) + 1):
             return errors.MEMBER_NOT_ENOUGH_STARTED
     return None
 
@@ -191,18 +194,18 @@ def _quorum(voters: int) -> int:
     return voters // 2 + 1
 
 
-def _started(members: Iterable[Member]) -> int:
+def _count_started(members: Iterable[Member]) -> int:
     """How many have published their names (M8)."""
     return sum(bool(member.name) for member in members)
 
 
-def _connected(voters: Collection[Member], here: Conditions) -> int:
-    since = here.connected_since
-    before = here.now - HEALTHY_S
-    return sum(voter.ID == here.member_id or since.get(voter.ID, here.now) < before for voter in voters)
+def _count_healthy(voters: Collection[Member], view: ClusterView) -> int:
+    since = view.connected_since
+    healthy_before = view.now - HEALTHY_S
+    return sum(voter.ID == view.member_id or since.get(voter.ID, view.now) < healthy_before for voter in voters)
 
 
-class Transfers:
+class PendingTransfers:
     """Pending MoveLeader calls, which wait for their target to become leader. Replies are (process, packed reply)."""
 
     def __init__(self) -> None:
@@ -213,22 +216,22 @@ class Transfers:
 
     def on_leader(self, leader: int) -> list[tuple[int, bytes]]:
         """Completes the calls whose target is the new leader (0: none)."""
-        done = [ask for target, _, ask in self._waiting if target == leader]
+        done = [request for target, _, request in self._waiting if target == leader]
         self._waiting = [waiting for waiting in self._waiting if waiting[0] != leader]
-        return [(ask.origin, moved(ask)) for ask in done]
+        return [(request.origin, transfer_success_reply(request)) for request in done]
 
     def expire(self, now: float) -> list[tuple[int, bytes]]:
         """Fails the calls that have timed out (MA25)."""
-        late = [ask for _, deadline, ask in self._waiting if deadline <= now]
+        expired = [request for _, deadline, request in self._waiting if deadline <= now]
         self._waiting = [waiting for waiting in self._waiting if waiting[1] > now]
-        return [(ask.origin, refused(ask, errors.TIMEOUT_LEADER_TRANSFER)) for ask in late]
+        return [(request.origin, error_reply(request, errors.TIMEOUT_LEADER_TRANSFER)) for request in expired]
 
-    def add_waiter(self, target: int, ask: ChangeRequest, deadline: float) -> None:
+    def add_waiter(self, target: int, request: ChangeRequest, deadline: float) -> None:
         """The transfer to `target` has begun."""
-        self._waiting.append((target, deadline, ask))
+        self._waiting.append((target, deadline, request))
 
 
-def transfer_refusal(target: int, member_id: int, leader: int, membership: Membership) -> Status | None:
+def check_transfer(target: int, member_id: int, leader: int, membership: Membership) -> Status | None:
     """The error if `member_id` cannot transfer leadership to `target` (MA24, M27).
 
     None if it can, or if the target is already the leader.
@@ -241,13 +244,13 @@ def transfer_refusal(target: int, member_id: int, leader: int, membership: Membe
     return None
 
 
-def moved(ask: ChangeRequest) -> bytes:
+def transfer_success_reply(request: ChangeRequest) -> bytes:
     """The packed success reply, which has no header (MA24)."""
     body = MoveLeaderResponse().SerializeToString()
-    return REPLY.pack(ask.sequence, len(body), 0) + body
+    return REPLY.pack(request.sequence, len(body), 0) + body
 
 
-def refused(ask: ChangeRequest, status: Status) -> bytes:
+def error_reply(request: ChangeRequest, status: Status) -> bytes:
     """The packed reply: the call fails with `status`."""
     text = status.message.encode()
-    return REPLY.pack(ask.sequence, len(text), status.code) + text
+    return REPLY.pack(request.sequence, len(text), status.code) + text

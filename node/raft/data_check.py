@@ -6,7 +6,7 @@ import struct
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.processes.start_gate import await_store
 from kvorum.node.raft.wal.entries import EntryIndex
@@ -42,15 +42,15 @@ def check_position(
 ) -> None:
     """Raises LogMismatch unless the WAL continues a store whose cursor is at (`index`, `term`)."""
     if index > last_index:
-        mismatch = f"ends at entry {last_index}"
+        problem = f"ends at entry {last_index}"
     elif index < first_index - 1:
-        mismatch = f"begins with entry {first_index}"
+        problem = f"begins with entry {first_index}"
     elif index and term_of(index) != term:
-        mismatch = f"has that entry with term {term_of(index)}"
+        problem = f"has that entry with term {term_of(index)}"
     else:
         return
     raise LogMismatch(
-        f"the store {db_path} is at entry {index} of term {term}, but the WAL {wal_path} {mismatch}: "
+        f"the store {db_path} is at entry {index} of term {term}, but the WAL {wal_path} {problem}: "
         "they do not belong together, one of them was replaced or is missing"
     )
 
@@ -65,10 +65,10 @@ def check_replay(replay: Replay | None, index: int, term: int, *, db_path: str, 
 def pending_snapshot(snap_path: str, replay: Replay | None) -> str | None:
     """The directory of a received snapshot that the WAL has recorded and apply has not installed yet."""
     if replay is not None:
-        names = places.Files().names(snap_path)
-        for suffix in (places.DECIDED, places.RECEIVED):
-            if replay.snapshot.index in places.indexes(names, suffix):
-                return places.place(snap_path, replay.snapshot.index, suffix)
+        names = snapshot_files.Files().names(snap_path)
+        for suffix in (snapshot_files.DECIDED, snapshot_files.RECEIVED):
+            if replay.snapshot.index in snapshot_files.indexes(names, suffix):
+                return snapshot_files.place(snap_path, replay.snapshot.index, suffix)
     return None
 
 

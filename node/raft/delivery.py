@@ -21,100 +21,99 @@ MIN_TIMEOUT_S: Final = 0.5
 
 
 class Delivery:
-    """The delivery state: which entries the core has released (`handed`), were sent to apply, and are applied."""
+    """The delivery state: which entries the core has released (`released_index`), were sent to apply, and are
+    applied."""
 
     def __init__(self, links: Streams, log: WriteAheadLog, now: Callable[[], float], indexes: SharedIndexes) -> None:
         self._links = links
         self._log = log
         self._now = now
         self._indexes = indexes
-        self.handed = 0
+        self.released_index = 0
         """The last index released by the core."""
         self.backlog_bytes = 0
         """The size of released entries that are not yet sent."""
-        self.executed = 0
+        self.applied_index = 0
         """The last entry that apply executed."""
-        self._waited_since = 0.0  # when apply last progressed, or got work after being idle
-        self._sent = 0
+        self._waiting_since = 0.0  # when apply last progressed, or got work after being idle
+        self._sent_index = 0
         self._stopped = False
-        self._unanswered = 0  # the last speculative entry, until it is settled which process responds
+        self._unresponded_index = 0  # the last speculative entry, until it is settled which process responds
 
     def start(self, index: int) -> None:
         """Apply has executed everything up to `index`."""
-        self.handed = self._sent = self.executed = index
+        self.released_index = self._sent_index = self.applied_index = index
 
-    def on_progress(self, executed: int) -> None:
-        """Records the applied index."""
-        self.executed = executed
-        self._waited_since = self._now()
+    def on_progress(self, applied_index: int) -> None:
+        self.applied_index = applied_index
+        self._waiting_since = self._now()
 
     def reset_stall_timer(self) -> None:
-        """Restarts the stall timer."""
-        self._waited_since = self._now()
+        self._waiting_since = self._now()
 
-    def is_stalled(self, patience_s: float) -> bool:
+    def is_stalled(self, timeout_s: float) -> bool:
         """Whether apply has had pending entries for at least this long without progress."""
-        waited_s = self._now() - self._waited_since
-        return self.executed < self.handed and waited_s >= max(patience_s, MIN_TIMEOUT_S)
+        waited_s = self._now() - self._waiting_since
+        return self.applied_index < self.released_index and waited_s >= max(timeout_s, MIN_TIMEOUT_S)
 
-    def hand_out(self, entries: list[Entry]) -> None:
+    def deliver(self, entries: list[Entry]) -> None:
         """Delivers the next entries, which are committed and durable locally."""
-        if self.executed == self.handed:
-            self._waited_since = self._now()
-        self.handed = entries[-1][1]
-        self.send(entries)
+        if self.applied_index == self.released_index:
+            self._waiting_since = self._now()
+        self.released_index = entries[-1][1]
+        self.send_backlog(entries)
 
-    def hand_ahead(self, entries: list[Entry]) -> bool:
+    def deliver_speculative(self, entries: list[Entry]) -> bool:
         """Delivers entries speculatively, just before the WAL sync that commits them.
 
-        Apply may execute them but exposes nothing before `confirm`. Returns False if apply is behind or has no credit;
-        call `hand_out` after the sync instead.
+        Apply may execute them but exposes nothing before `confirm_synced`. Returns False if apply is behind or has no
+        credit; call `deliver` after the sync instead.
         """
         if (
             self._stopped
-            or self._sent != self.handed
+            or self._sent_index != self.released_index
             or not self._links.outlet(Process.APPLY, Kind.SPECULATIVE_ENTRIES).has_credit()
         ):
             return False
-        assert len(entries) == 1 and entries[0][1] == self._sent + 1
-        self._links.send(Process.APPLY, Kind.SPECULATIVE_ENTRIES, _packed(entries))
+        assert len(entries) == 1 and entries[0][1] == self._sent_index + 1
+        self._links.send(Process.APPLY, Kind.SPECULATIVE_ENTRIES, _pack_entries(entries))
         return True
 
-    def confirm(self, entries: list[Entry]) -> None:
+    def confirm_synced(self, entries: list[Entry]) -> None:
         """The speculative entries are synced. Apply then responds, lends its responses to raft, or queries raft."""
         self._indexes.synced = entries[-1][1]
-        if self.executed == self.handed:
-            self._waited_since = self._now()
-        self.handed = self._sent = self._unanswered = entries[-1][1]
+        if self.applied_index == self.released_index:
+            self._waiting_since = self._now()
+        self.released_index = self._sent_index = self._unresponded_index = entries[-1][1]
 
     @property
-    def awaits_answers(self) -> bool:
-        """Whether a front is waiting only for `pass_on`."""
-        return self._unanswered > self._indexes.replied
+    def awaits_replies(self) -> bool:
+        """Whether a front is waiting only for `forward_replies`."""
+        return self._unresponded_index > self._indexes.replied
 
-    def pass_on(self, answers: bytes, at: int) -> None:
-        """Forwards apply's responses to speculative entries (an ANSWERS payload) to the front.
+    def forward_replies(self, payload: bytes, offset: int) -> None:
+        """Forwards apply's responses to speculative entries (a DEFERRED_REPLIES payload) to the front.
 
         The entries are durable, since this process was blocked in the sync. Apply is woken only if it requested that.
         """
-        index, front, is_awaited = DEFERRED_REPLIES.unpack_from(answers, at)
-        if index != self._unanswered or not self._links.outlet(front, Kind.REPLIES).has_credit():
+        index, front, is_awaited = DEFERRED_REPLIES.unpack_from(payload, offset)
+        if index != self._unresponded_index or not self._links.outlet(front, Kind.REPLIES).has_credit():
             return  # apply sends them itself, or will query
-        self._unanswered = 0
+        self._unresponded_index = 0
         self._indexes.replied = index
-        self._links.send(front, Kind.REPLIES, answers[at + DEFERRED_REPLIES.size :])
+        self._links.send(front, Kind.REPLIES, payload[offset + DEFERRED_REPLIES.size :])
         if is_awaited:
-            self.tell(index)
+            self.notify_synced(index)
 
-    def be_busy(self) -> None:
+    def hand_back_replies(self) -> None:
         """Raft is about to be busy, so apply must send its responses itself."""
-        if self.awaits_answers:
-            self.tell(self._unanswered)
+        if self.awaits_replies:
+            self.notify_synced(self._unresponded_index)
 
-    def tell(self, index: int) -> None:
+    def notify_synced(self, index: int) -> None:
         """Notifies apply that a speculative entry is synced, and which process responds."""
-        if index == self._unanswered:
-            self._unanswered = 0
+        if index == self._unresponded_index:
+            self._unresponded_index = 0
             self._links.send(Process.APPLY, Kind.SYNCED, SYNCED.pack(index))
         elif index <= self._indexes.replied:
             self._links.send(Process.APPLY, Kind.SYNCED_AND_REPLIED, SYNCED.pack(index))
@@ -123,26 +122,26 @@ class Delivery:
         """Stops delivery: the WAL may no longer hold the backlog, and the next generation starts after it."""
         self._stopped = True
 
-    def send(self, fresh: list[Entry] | None = None) -> None:
-        """Sends what apply has credit for; `fresh` need not be read back."""
-        if self._stopped or self._sent == self.handed:
+    def send_backlog(self, new_entries: list[Entry] | None = None) -> None:
+        """Sends what apply has credit for; `new_entries` need not be read back."""
+        if self._stopped or self._sent_index == self.released_index:
             return
         links = self._links
         outlet = links.outlet(*_TO_APPLY)
-        if fresh and (fresh[0][1] != self._sent + 1 or not outlet.has_credit()):
-            self.backlog_bytes += _data_bytes(fresh)
-            fresh = None
-        while self._sent < self.handed and outlet.has_credit():
-            if fresh:
-                entries, fresh = fresh, None
+        if new_entries and (new_entries[0][1] != self._sent_index + 1 or not outlet.has_credit()):
+            self.backlog_bytes += _data_bytes(new_entries)
+            new_entries = None
+        while self._sent_index < self.released_index and outlet.has_credit():
+            if new_entries:
+                entries, new_entries = new_entries, None
             else:
-                entries = self._log.read(self._sent + 1, self.handed + 1, SEND_BYTES)
+                entries = self._log.read(self._sent_index + 1, self.released_index + 1, SEND_BYTES)
                 self.backlog_bytes -= _data_bytes(entries)
-            self._sent = entries[-1][1]
-            links.send(*_TO_APPLY, _packed(entries))
+            self._sent_index = entries[-1][1]
+            links.send(*_TO_APPLY, _pack_entries(entries))
 
 
-def _packed(entries: list[Entry]) -> bytes:
+def _pack_entries(entries: list[Entry]) -> bytes:
     pack = ENTRY_HEADER.pack
     parts: list[bytes] = []
     for term, index, type_, data in entries:

@@ -28,18 +28,18 @@ class DiskWatchdog:
         self._beat = beat
         self._logged_at: float | None = None
 
-    def error(self, now: float) -> str:
+    def stall_error(self, now: float) -> str:
         """Describes the current stall; empty if there is none. Any thread may call this."""
-        began, call = self._activity.oldest() or (now, "")
-        return f"WAL {call} has been blocked for {now - began:.1f} s" if now - began >= STALL_S else ""
+        started, call = self._activity.oldest() or (now, "")
+        return f"WAL {call} has been blocked for {now - started:.1f} s" if now - started >= STALL_S else ""
 
     def check(self, now: float) -> None:
         """Logs a stall at intervals, and its end."""
-        if error := self.error(now):
+        if stall_error := self.stall_error(now):
             self._beat(now)
             if self._logged_at is None or now - self._logged_at >= LOG_INTERVAL_S:
                 self._logged_at = now
-                self._logger.warn("WAL disk is stalled", error=error)
+                self._logger.warn("WAL disk is stalled", error=stall_error)
         elif self._logged_at is not None:
             self._logged_at = None
             self._logger.info("WAL disk has recovered")

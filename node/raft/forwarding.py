@@ -12,15 +12,15 @@ from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import REPLY, Batch, is_valid_replies, iter_batches
 from kvorum.node.raft import changes
 from kvorum.node.raft.changes import ChangeRequest
-from kvorum.node.raft.core import NOBODY, RawNode
+from kvorum.node.raft.core import NO_MEMBER, RawNode
 from kvorum.node.raft.transport import Transport
 from kvorum.telemetry.log import Logger
 
 READS: Final = b"r"
 REPLIES: Final = b"a"
 CHANGE: Final = b"c"
-HOW_FAR: Final = b"h"
-EXECUTED: Final = b"e"
+APPLIED_QUERY: Final = b"h"
+APPLIED_REPLY: Final = b"e"
 """The first byte of non-Raft payloads between peers."""
 
 
@@ -28,8 +28,8 @@ _INDEX: Final = struct.Struct("<Q")
 
 
 class Forwarder:
-    """The router of non-Raft peer traffic. `ask` receives a change forwarded to this leader. `executed` returns the
-    local applied index, and `on_executed` receives a peer's."""
+    """The router of non-Raft peer traffic. `on_change` receives a change forwarded to this leader. `applied_index`
+    returns the local applied index, and `on_peer_applied` receives a peer's."""
 
     def __init__(
         self,
@@ -39,9 +39,9 @@ class Forwarder:
         links: Streams,
         transport: Transport,
         logger: Logger,
-        ask: Callable[[RawNode, ChangeRequest], None],
-        executed: Callable[[], int],
-        on_executed: Callable[[int, int], None],
+        on_change: Callable[[RawNode, ChangeRequest], None],
+        applied_index: Callable[[], int],
+        on_peer_applied: Callable[[int, int], None],
     ) -> None:
         self._id = member_id
         self._incarnation = incarnation
@@ -49,72 +49,71 @@ class Forwarder:
         self._links = links
         self._transport = transport
         self._logger = logger
-        self._ask = ask
-        self._executed = executed
-        self._on_executed = on_executed
+        self._on_change = on_change
+        self._applied_index = applied_index
+        self._on_peer_applied = on_peer_applied
 
     def on_forward(self, node: RawNode, sender: int, payload: bytes) -> None:
         """Handles a payload from a peer's raft process."""
         kind, body = payload[:1], payload[1:]
         if kind == READS:
-            if node.leads:
+            if node.is_leader:
                 self._links.send(Process.APPLY, Kind.FORWARDS, body)
         elif kind == REPLIES and len(body) > FORWARD.size and is_valid_replies(body, FORWARD.size):
-            self._deliver(body)
-        elif kind == CHANGE and (ask := changes.passed_on(body)) is not None:
-            if node.leads:
-                self._ask(node, ask)
-        elif kind == HOW_FAR and not body:
-            self._transport.forward(sender, EXECUTED + _INDEX.pack(self._executed()))
-        elif kind == EXECUTED and len(body) == _INDEX.size:
-            self._on_executed(sender, *_INDEX.unpack(body))
+            self._deliver_locally(body)
+        elif kind == CHANGE and (request := changes.decode_forwarded_promotion(body)) is not None:
+            if node.is_leader:
+                self._on_change(node, request)
+        elif kind == APPLIED_QUERY and not body:
+            self._transport.forward(sender, APPLIED_REPLY + _INDEX.pack(self._applied_index()))
+        elif kind == APPLIED_REPLY and len(body) == _INDEX.size:
+            self._on_peer_applied(sender, *_INDEX.unpack(body))
         else:
             self._logger.warn("dropped an invalid message from a peer", sender=f"{sender:x}", kind=kind.hex())
 
-    def reads(self, node: RawNode | None, payload: bytes) -> None:
+    def forward_reads(self, node: RawNode | None, payload: bytes) -> None:
         """Forwards local fronts' queries. Without a leader they are dropped, and the front retries after an
         election."""
-        if node is None or node.lead == NOBODY:
+        if node is None or node.lead == NO_MEMBER:
             return
-        if node.leads:
+        if node.is_leader:
             self._links.send(Process.APPLY, Kind.FORWARDS, payload)
         else:
             self._transport.forward(node.lead, READS + payload)
 
     def query_applied(self, member: int) -> None:
-        """Queries a peer's applied index."""
-        self._transport.forward(member, HOW_FAR)
+        self._transport.forward(member, APPLIED_QUERY)
 
-    def pass_on(self, leader: int, ask: ChangeRequest) -> None:
+    def forward_change(self, leader: int, request: ChangeRequest) -> None:
         """Forwards a change that only the leader can decide."""
-        self._transport.forward(leader, CHANGE + ask.batch)
+        self._transport.forward(leader, CHANGE + request.batch)
 
-    def replies(self, payload: bytes) -> None:
+    def route_replies(self, payload: bytes) -> None:
         """Routes the local apply's replies to their origin."""
         member, _, _ = FORWARD.unpack_from(payload)
         if member == self._id:
-            self._deliver(payload)
+            self._deliver_locally(payload)
         else:
             self._transport.forward(member, REPLIES + payload)
 
-    def answer(self, ask: ChangeRequest, reply: bytes) -> None:
+    def reply_to_change(self, request: ChangeRequest, reply: bytes) -> None:
         """Routes the reply to a change to its origin."""
-        batch = next(iter(iter_batches(ask.batch)))
-        self.replies(FORWARD.pack(batch.member, batch.incarnation, ask.origin) + reply)
+        batch = next(iter(iter_batches(request.batch)))
+        self.route_replies(FORWARD.pack(batch.member, batch.incarnation, request.origin) + reply)
 
-    def refuse(self, process: int, first_sequence: int, count: int, status: Status) -> None:
+    def reject_local(self, process: int, first_sequence: int, count: int, status: Status) -> None:
         """Fails a local process's requests that were not logged."""
-        self.send(process, _errors(first_sequence, count, status))
+        self.send_replies(process, _pack_errors(first_sequence, count, status))
 
-    def reject(self, batch: Batch, status: Status) -> None:
+    def reject_batch(self, batch: Batch, status: Status) -> None:
         """Fails the requests of a batch that was not logged, at the member where they began."""
         if (batch.member, batch.incarnation, batch.origin) == (self._id, self._incarnation, Process.APPLY):
-            self.refuse(batch.origin, batch.first_sequence, batch.size, status)
+            self.reject_local(batch.origin, batch.first_sequence, batch.size, status)
         else:
             address = FORWARD.pack(batch.member, batch.incarnation, batch.origin)
-            self.replies(address + _errors(batch.first_sequence, batch.size, status))
+            self.route_replies(address + _pack_errors(batch.first_sequence, batch.size, status))
 
-    def send(self, process: int, replies: bytes) -> None:
+    def send_replies(self, process: int, replies: bytes) -> None:
         """Peers' replies are not flow-controlled, so they are dropped if the front has no credit, and time out
         there."""
         if self._links.outlet(process, Kind.REPLIES).has_credit():
@@ -122,12 +121,12 @@ class Forwarder:
         else:
             self._logger.warn("dropped replies to an unresponsive process", to=process, size_bytes=len(replies))
 
-    def _deliver(self, payload: bytes) -> None:
+    def _deliver_locally(self, payload: bytes) -> None:
         member, incarnation, front = FORWARD.unpack_from(payload)
         if (member, incarnation) == (self._id, self._incarnation) and front in self._fronts:
-            self.send(front, payload[FORWARD.size :])
+            self.send_replies(front, payload[FORWARD.size :])
 
 
-def _errors(first_sequence: int, count: int, status: Status) -> bytes:
+def _pack_errors(first_sequence: int, count: int, status: Status) -> bytes:
     body = status.message.encode()
     return b"".join([REPLY.pack(first_sequence + i, len(body), status.code) + body for i in range(count)])

@@ -18,7 +18,7 @@ from kvorum.pb.rpc_pb2 import HashKVRequest
 REQUESTS_MAX: Final = 8
 """Limit on concurrent hashes, each of which reads the whole store. Further ones get `too many requests`."""
 
-Done = Callable[[PeerHash | Status], None]
+HashCallback = Callable[[PeerHash | Status], None]
 
 
 class HashRequests:
@@ -26,24 +26,26 @@ class HashRequests:
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._asks: dict[int, Done] = {}
-        self._last = 0
+        self._pending: dict[int, HashCallback] = {}
+        self._last_sequence = 0
         links.open_inlet(Process.APPLY, Kind.REPLIES)
 
-    def ask(self, revision: int, done: Done, keyspace_id: int = 0) -> None:
-        """Calls `done` once with the hash at `revision` (0: current) or an error. Keyspace 0 is the default one."""
-        if len(self._asks) >= REQUESTS_MAX:
-            done(errors.REQUEST_TOO_MANY_REQUESTS)
+    def request_hash(self, revision: int, on_done: HashCallback, keyspace_id: int = 0) -> None:
+        """Calls `on_done` once with the hash at `revision` (0: current) or an error. Keyspace 0 is the default one."""
+        if len(self._pending) >= REQUESTS_MAX:
+            on_done(errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        self._last += 1
-        self._asks[self._last] = done
-        question = HashKVRequest(revision=revision).SerializeToString()
+        self._last_sequence += 1
+        self._pending[self._last_sequence] = on_done
+        request = HashKVRequest(revision=revision).SerializeToString()
         address = ADDRESS.pack(keyspace_id, ANY_EPOCH) if keyspace_id else b""
-        self._links.send(Process.APPLY, Kind.READS, pack_read(Op.HASH_KV, self._last, question, address=address))
+        self._links.send(
+            Process.APPLY, Kind.READS, pack_read(Op.HASH_KV, self._last_sequence, request, address=address)
+        )
 
-    def take(self, frames: Sequence[Frame]) -> Sequence[Frame]:
+    def consume_replies(self, frames: Sequence[Frame]) -> Sequence[Frame]:
         """Consumes apply's replies and returns the other frames."""
-        if not self._asks:
+        if not self._pending:
             return frames
         others: list[Frame] = []
         for frame in frames:
@@ -55,15 +57,15 @@ class HashRequests:
         return others
 
     def _on_replies(self, data: bytes) -> None:
-        at = HEADER_BYTES
-        while at < len(data):
-            sequence, length, code = REPLY.unpack_from(data, at)
-            body = data[at + REPLY.size : at + REPLY.size + length]
-            at += REPLY.size + length
-            self._asks.pop(sequence)(_answer(code, body))
+        offset = HEADER_BYTES
+        while offset < len(data):
+            sequence, length, code = REPLY.unpack_from(data, offset)
+            body = data[offset + REPLY.size : offset + REPLY.size + length]
+            offset += REPLY.size + length
+            self._pending.pop(sequence)(_decode_reply(code, body))
 
 
-def _answer(code: int, body: bytes) -> PeerHash | Status:
+def _decode_reply(code: int, body: bytes) -> PeerHash | Status:
     if code != Code.OK:
         return Status(Code(code), body.decode())
     return decode_hash_reply(body)

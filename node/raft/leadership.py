@@ -12,18 +12,18 @@ from typing import Final
 from kvorum.node.config import Config
 from kvorum.node.links.frames import LEADER_CONFIRMED, LEADERSHIP, READ_INDEX, Kind, Process
 from kvorum.node.links.link import Streams
-from kvorum.node.raft.core import NOBODY, RawNode
-from kvorum.node.raft.read_context import OWN, ReadContext
+from kvorum.node.raft.core import NO_MEMBER, RawNode
+from kvorum.node.raft.read_context import INTERNAL, ReadContext
 from kvorum.telemetry.log import Logger
 
 NEVER: Final = (1 << 64) - 1
 """An index that is never reached."""
 
-MAX_OWN_READS: Final = 64
+MAX_INTERNAL_READS: Final = 64
 """Limit on internal ReadIndex requests in flight; without a quorum the oldest is dropped."""
 
-NEAR_S: Final = 0.0015
-NEAR_MEMORY_S: Final = 600.0
+NEAR_RTT_S: Final = 0.0015
+NEAR_TTL_S: Final = 600.0
 """A quorum is near if it has recently confirmed the leader this fast. Slower samples show load rather than distance."""
 
 
@@ -50,12 +50,12 @@ class Leadership:
         self._logger = logger
         # A follower's timeout starts when it hears from the leader, but counts whole ticks on a possibly fast clock.
         self._lease_s = config.election_timeout_s - 2 * config.heartbeat_interval_s
-        self._told: tuple[int, int, int, bool] | None = None  # term, leader, catch_up_to, solo
+        self._announced: tuple[int, int, int, bool] | None = None  # term, leader, catch_up_to, solo
         self._catch_up_to: int | None = None
-        self._asked: dict[int, tuple[float, int]] = {}  # request number -> (send time, term as leader)
-        self._number = 0
+        self._pending_reads: dict[int, tuple[float, int]] = {}  # request number -> (send time, term as leader)
+        self._last_read_id = 0
         self._grant_from = 0  # no grant before this entry is released to apply
-        self.granted = False
+        self.is_granted = False
         """Apply holds the grant."""
         self.leaders_seen = 0
         self.leader_since = 0.0
@@ -67,96 +67,99 @@ class Leadership:
         return self._now() < self._near_until
 
     def on_unreachable(self, member: int) -> None:
-        """The quorum may consist of other members now. A member that stays down is reported at every heartbeat, and
-        only the first report is news."""
+        """The quorum may now consist of other members. A member that stays down is reported at every heartbeat; only
+        the first report counts."""
         now = self._now()
         if now >= self._outage_until.get(member, now):
             self._near_until = 0.0
         self._outage_until[member] = now + self._lease_s
 
-    def must_ask(self, node: RawNode) -> bool:
+    def needs_catch_up_index(self, node: RawNode) -> bool:
         """Whether there is a leader but the catch-up index is still unknown."""
-        return self._catch_up_to is None and node.lead != NOBODY and not self._asked
+        return self._catch_up_to is None and node.lead != NO_MEMBER and not self._pending_reads
 
     def tick(self, node: RawNode) -> None:
         """Retries, because earlier requests may be lost."""
-        if node.lead != NOBODY and (self._catch_up_to is None or (node.leads and not node.is_alone())):
-            self.ask(node)
+        if node.lead != NO_MEMBER and (self._catch_up_to is None or (node.is_leader and not node.is_single_member())):
+            self.send_read_index(node)
 
-    def ask(self, node: RawNode) -> None:
+    def send_read_index(self, node: RawNode) -> None:
         """Sends a ReadIndex request that serves both purposes."""
-        self._number += 1
-        if len(self._asked) >= MAX_OWN_READS:
-            del self._asked[next(iter(self._asked))]
-        self._asked[self._number] = (self._now(), node.term if node.leads else 0)
-        node.read_index(self._context.pack(self._number | OWN))
+        self._last_read_id += 1
+        if len(self._pending_reads) >= MAX_INTERNAL_READS:
+            del self._pending_reads[next(iter(self._pending_reads))]
+        self._pending_reads[self._last_read_id] = (self._now(), node.term if node.is_leader else 0)
+        node.read_index(self._context.pack(self._last_read_id | INTERNAL))
 
     def on_read_index(self, node: RawNode, index: int, context: bytes) -> None:
         """Handles a ReadIndex response: `index` covers every entry that was committed before the request."""
-        number = self._context.number(context)
-        if number is None:
+        read_id = self._context.read_id_of(context)
+        if read_id is None:
             return  # from an earlier generation
-        if not number & OWN:
-            self._links.send_control(Process.APPLY, Kind.READ_INDEX, READ_INDEX.pack(number, index))
+        if not read_id & INTERNAL:
+            self._links.send_control(Process.APPLY, Kind.READ_INDEX, READ_INDEX.pack(read_id, index))
             return
-        asked = self._asked.pop(number & ~OWN, None)
-        if asked is None:
+        pending_read = self._pending_reads.pop(read_id & ~INTERNAL, None)
+        if pending_read is None:
             return
-        asked_at, term = asked
+        sent_at, term = pending_read
         if self._catch_up_to is None:
             self._catch_up_to = index
-        if node.leads and term == node.term and node.lead_transferee == NOBODY and not node.is_alone():
-            if self._now() - asked_at < NEAR_S:
-                self._near_until = asked_at + NEAR_MEMORY_S
-            until = asked_at + self._lease_s
-            self._links.send_control(Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(term, until))
+        if node.is_leader and term == node.term and node.lead_transferee == NO_MEMBER and not node.is_single_member():
+            if self._now() - sent_at < NEAR_RTT_S:
+                self._near_until = sent_at + NEAR_TTL_S
+            lease_expiry = sent_at + self._lease_s
+            self._links.send_control(Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(term, lease_expiry))
 
-    def announce(self, node: RawNode, handed: int) -> bool:
-        """Announces any change; `handed` is the last index released to apply. Returns True for a new leader or term."""
+    def announce(self, node: RawNode, released_index: int) -> bool:
+        """Announces any change; `released_index` is the last index released to apply. Returns True for a new leader or
+        term."""
         lead = node.lead
-        before = self._told
-        if before is None and lead == NOBODY:
+        previous = self._announced
+        if previous is None and lead == NO_MEMBER:
             return False
-        if before == (node.term, lead, self._catch_up_to, False) and len(node.progress) > 1:
+        if previous == (node.term, lead, self._catch_up_to, False) and len(node.progress) > 1:
             return False
-        solo = node.leads and handed >= self._grant_from and node.is_alone() and node.committed_in_term
-        if solo and not self.granted and self._catch_up_to is not None:
+        is_single_member = (
+            node.is_leader and released_index >= self._grant_from and node.is_single_member() and node.committed_in_term
+        )
+        if is_single_member and not self.is_granted and self._catch_up_to is not None:
             # A removed voter may have responded to clients for entries that apply has not executed yet.
-            self._catch_up_to = max(self._catch_up_to, handed)
+            self._catch_up_to = max(self._catch_up_to, released_index)
         catch_up_to = NEVER if self._catch_up_to is None else self._catch_up_to
-        now = (node.term if lead != NOBODY else 0, lead, catch_up_to, solo)
-        if now == before:
+        current = (node.term if lead != NO_MEMBER else 0, lead, catch_up_to, is_single_member)
+        if current == previous:
             return False
-        self._told = now
-        payload = LEADERSHIP.pack(node.term, lead, catch_up_to, solo)
+        self._announced = current
+        payload = LEADERSHIP.pack(node.term, lead, catch_up_to, is_single_member)
         for process in self._receivers:
             self._links.send_control(process, Kind.LEADERSHIP, payload)
-        if solo and not self.granted:
-            self.granted = True
+        if is_single_member and not self.is_granted:
+            self.is_granted = True
             self._links.send_control(
                 Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(node.term, float("inf"))
             )
-        if before is not None and before[:2] == now[:2]:
+        if previous is not None and previous[:2] == current[:2]:
             return False
-        if lead == NOBODY:
-            assert before is not None
-            self._logger.info(f"raft.node: {node.id:x} lost leader {before[1]:x} at term {node.term}")
+        if lead == NO_MEMBER:
+            assert previous is not None
+            self._logger.info(f"raft.node: {node.id:x} lost leader {previous[1]:x} at term {node.term}")
         else:
             self.leaders_seen += 1
             self.leader_since = self._now()
             self._logger.info(f"raft.node: {node.id:x} elected leader {lead:x} at term {node.term}")
         return True
 
-    def take_grant_back(self) -> None:
-        """Revokes the grant at the next `announce`. Dependent work waits for `grant_returned`."""
+    def revoke_grant(self) -> None:
+        """Revokes the grant at the next `announce`. Dependent work waits for `on_grant_returned`."""
         self._grant_from = NEVER
 
-    def grant_returned(self) -> None:
+    def on_grant_returned(self) -> None:
         """Apply has acknowledged the latest revocation."""
-        if self._told is not None and not self._told[3]:  # otherwise it was granted again meanwhile
-            self.granted = False
+        if self._announced is not None and not self._announced[3]:  # otherwise it was granted again meanwhile
+            self.is_granted = False
 
     def allow_grant(self, node: RawNode) -> None:
         """No change is pending, so a new grant is allowed once the last entry is released to apply."""
-        if self._grant_from == NEVER and not self.granted:
+        if self._grant_from == NEVER and not self.is_granted:
             self._grant_from = node.last_index

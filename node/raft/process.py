@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Final
 
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.links.frames import Process
 from kvorum.node.links.link_zmq import Links
 from kvorum.node.processes import event_loop
@@ -26,7 +26,7 @@ from kvorum.node.raft.peers.identity import PeerIdentity
 from kvorum.node.raft.peers.transport import PeerTransport
 from kvorum.node.raft.snapshots.receiver import LogPosition, SnapshotReceiver
 from kvorum.node.raft.snapshots.sender_pool import SenderPool
-from kvorum.node.raft.snapshots.thread import OneThread
+from kvorum.node.raft.snapshots.thread import WorkerThread
 from kvorum.node.raft.start import Stopped, open_log
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogDamaged
@@ -57,24 +57,24 @@ class LogThreads:
         self._syncs.put(done)
 
     def _run_syncs(self) -> None:
-        while (done := self._syncs.get()) is not None:
+        while (on_done := self._syncs.get()) is not None:
             error: BaseException | None = None
-            began = time.monotonic()
+            started = time.monotonic()
             try:
                 self._log.sync()
             except BaseException as raised:
                 error = raised
-            self._loop.call_soon_threadsafe(done, error, time.monotonic() - began)
+            self._loop.call_soon_threadsafe(on_done, error, time.monotonic() - started)
 
     def run(self, work: Callable[[], None]) -> None:
         """See `Disk`. The next append detects and handles a full disk."""
 
-        def done(future: Future[None]) -> None:
+        def on_finished(future: Future[None]) -> None:
             error = future.exception()
             if error is not None:
                 self._logger.warn("WAL housekeeping failed", error=str(error))
 
-        self._housekeeping.submit(work).add_done_callback(done)
+        self._housekeeping.submit(work).add_done_callback(on_finished)
 
     def close(self) -> None:
         """Waits for the work in progress."""
@@ -89,22 +89,18 @@ class SnapshotFiles:
     def __init__(self, receiver: SnapshotReceiver, snap_path: str) -> None:
         self._receiver = receiver
         self._snap_path = snap_path
-        self._files = places.Files()
+        self._files = snapshot_files.Files()
 
-    def decide(self, index: int) -> None:
-        """See `ReceivedSnapshots`."""
-        self._receiver.decide(index)
+    def mark_for_install(self, index: int) -> None:
+        self._receiver.mark_for_install(index)
 
-    def refuse(self, index: int) -> None:
-        """See `ReceivedSnapshots`."""
-        self._receiver.refuse(index)
+    def reject(self, index: int) -> None:
+        self._receiver.reject(index)
 
-    def is_decided(self) -> bool:
-        """See `ReceivedSnapshots`."""
-        return places.decided(self._snap_path, self._files) is not None
+    def is_install_pending(self) -> bool:
+        return snapshot_files.decided(self._snap_path, self._files) is not None
 
     def remove(self, path: str) -> None:
-        """See `ReceivedSnapshots`."""
         self._files.remove(path)
 
 
@@ -130,19 +126,19 @@ class RaftProcess:
         self._interval_s = child.config.heartbeat_interval_s
         identity = PeerIdentity(child.cluster_id, child.member_id)
         tls = child.config.peer_tls
-        self._snapshot_thread = OneThread(loop, "snapshot")
+        self._snapshot_thread = WorkerThread(loop, "snapshot")
         self._receiver = SnapshotReceiver(
             identity=identity,
             snap_path=child.config.snap_path,
             removed=lambda: self._transport.removed,
-            standing=lambda: LogPosition(*self.driver.standing),
+            log_position=lambda: LogPosition(*self.driver.term_and_commit),
             on_received=lambda message: self.driver.on_snapshot_received(message),
             on_disk_full=lambda: self.driver.on_snapshot_too_large(),
             run_in_thread=self._snapshot_thread,
             now=time.monotonic,
             logger=logger,
         )
-        self._sending = SenderPool(
+        self._senders = SenderPool(
             identity=identity,
             tls=tls,
             urls=lambda member: self._transport.urls_of(member),
@@ -164,10 +160,10 @@ class RaftProcess:
             cluster_version=lambda: self.driver.membership.cluster_version,
             logger=logger,
             store_format=lambda: self.driver.membership.store_format,
-            ask_hash=self._hash_requests.ask,
+            request_hash=self._hash_requests.request_hash,
             routes=self._receiver.routes,
-            send_snapshot=self._sending.send,
-            figures=(self._receiver.figures, self._sending.figures),
+            send_snapshot=self._senders.send,
+            extra_metrics=(self._receiver.metrics, self._senders.metrics),
             v2_stats=v2_stats,
         )
         self.driver = Driver(
@@ -177,7 +173,7 @@ class RaftProcess:
             remotes=dict(child.remotes),
             links=links,
             log=log,
-            received=SnapshotFiles(self._receiver, child.config.snap_path),
+            received_snapshots=SnapshotFiles(self._receiver, child.config.snap_path),
             disk=self._threads,
             transport=self._transport,
             now=time.monotonic,
@@ -186,10 +182,10 @@ class RaftProcess:
             finish=child.lifeline.finished,
             restart=child.lifeline.restart,
             indexes=child.indexes,
-            storage_error=watchdog.error,
+            storage_error=watchdog.stall_error,
             call_soon=loop.call_soon,
             call_later=loop.call_later,
-            is_cpu_short=CpuPressure(time.monotonic).is_high,
+            is_cpu_saturated=CpuPressure(time.monotonic).is_high,
             v2_report=v2_stats.report if v2_stats else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
@@ -203,17 +199,15 @@ class RaftProcess:
             self._fail(error)
 
     def on_control(self, queued: bool) -> bool:
-        """See Shell."""
         self.driver.on_control(self.links.receive_control(queued=queued))
         return False
 
     def on_data(self, queued: bool) -> bool:
-        """See Shell."""
         driver, links = self.driver, self.links
-        frames = self._hash_requests.take(links.receive(queued=queued))
+        frames = self._hash_requests.consume_replies(links.receive(queued=queued))
         if frames:
             driver.on_data(frames)
-            if driver.awaits_answers and (frames := self._hash_requests.take(links.receive(queued=False))):
+            if driver.awaits_replies and (frames := self._hash_requests.consume_replies(links.receive(queued=False))):
                 driver.on_data(frames)
         return links.has_more_data
 
@@ -225,7 +219,7 @@ class RaftProcess:
         now = self._loop.time()
         late_s = now - self._next_tick_at
         if late_s > LATE_TICKS * self._interval_s:
-            self.driver.heartbeat_late(late_s)
+            self.driver.on_heartbeat_late(late_s)
             self._next_tick_at = now  # skip missed ticks: no messages were received during them either
         self._next_tick_at += self._interval_s
         self._timer = self._loop.call_at(self._next_tick_at, self._on_tick)
@@ -236,15 +230,15 @@ class RaftProcess:
 
     async def stop(self) -> None:
         """Transfers leadership, then releases all resources. Acknowledged entries are already durable."""
-        self.driver.hand_over()
-        transfers = self.driver.handing_over
-        give_up_at = self._loop.time() + self._child.config.election_timeout_s
-        while self.driver.handing_over and self._loop.time() < give_up_at:
+        self.driver.transfer_leadership()
+        is_transferring = self.driver.is_transferring_leadership
+        deadline = self._loop.time() + self._child.config.election_timeout_s
+        while self.driver.is_transferring_leadership and self._loop.time() < deadline:
             await asyncio.sleep(TRANSFER_POLL_S)
-        if transfers:  # followers may still have proposals in flight to this member, which forwards them
+        if is_transferring:  # followers may still have proposals in flight to this member, which forwards them
             await asyncio.sleep(self._interval_s)
         self._timer.cancel()
-        self._sending.close()
+        self._senders.close()
         await self._transport.close()
         self._snapshot_thread.close()
         self._threads.close()
@@ -274,7 +268,7 @@ def _run(child: ChildContext, activity: DiskActivity, watchdog: DiskWatchdog) ->
     except (LogDamaged, LogMismatch) as error:
         child.lifeline.give_up(f"{error}; `kvorumutl verify {child.config.data_dir}` shows what can be recovered")
         raise
-    places.settle(child.config.snap_path, log.snapshot.index, places.Files())
+    snapshot_files.settle(child.config.snap_path, log.snapshot.index, snapshot_files.Files())
 
     def build(fail: event_loop.Fail) -> RaftProcess:
         fronts = [Process.FRONT + i for i in range(child.config.front_workers)]

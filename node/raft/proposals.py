@@ -17,57 +17,57 @@ MAX_HELD_BYTES: Final = 64 << 20
 """Limit on proposals waiting for a leader; further ones are rejected."""
 
 
-class HeldBatch(NamedTuple):
+class QueuedBatch(NamedTuple):
     """A queued batch of requests. `sender` is the local process, or 0 for a peer."""
 
-    until: float
+    deadline: float
     sender: int
     data: bytes
 
 
-class Proposals:
+class ProposalQueue:
     """A FIFO queue of batches."""
 
     def __init__(self) -> None:
-        self._held: deque[HeldBatch] = deque()
-        self.held_bytes = 0
+        self._queue: deque[QueuedBatch] = deque()
+        self.queued_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._queue)
 
-    def __iter__(self) -> Iterator[HeldBatch]:
-        return iter(self._held)
+    def __iter__(self) -> Iterator[QueuedBatch]:
+        return iter(self._queue)
 
-    def hold(self, batch: HeldBatch) -> bool:
+    def enqueue(self, batch: QueuedBatch) -> bool:
         """Queues a batch; returns False if the queue is full."""
-        if self.held_bytes >= MAX_HELD_BYTES:
+        if self.queued_bytes >= MAX_HELD_BYTES:
             return False
-        self._held.append(batch)
-        self.held_bytes += len(batch.data)
+        self._queue.append(batch)
+        self.queued_bytes += len(batch.data)
         return True
 
-    def forget(self, sender: int) -> None:
+    def drop_from(self, sender: int) -> None:
         """Drops all queued batches of this process."""
-        self._held = deque([batch for batch in self._held if batch.sender != sender])
-        self.held_bytes = sum([len(batch.data) for batch in self._held])
+        self._queue = deque([batch for batch in self._queue if batch.sender != sender])
+        self.queued_bytes = sum([len(batch.data) for batch in self._queue])
 
-    def take_expired(self, now: float) -> list[HeldBatch]:
+    def take_expired(self, now: float) -> list[QueuedBatch]:
         """Removes and returns the oldest batches whose requests have timed out."""
         expired = []
-        while self._held and self._held[0].until <= now:
-            expired.append(self._held.popleft())
-            self.held_bytes -= len(expired[-1].data)
+        while self._queue and self._queue[0].deadline <= now:
+            expired.append(self._queue.popleft())
+            self.queued_bytes -= len(expired[-1].data)
         return expired
 
-    def take(self, now: float) -> list[HeldBatch]:
+    def take(self, now: float) -> list[QueuedBatch]:
         """Empties the queue and returns its batches, dropping those whose requests have timed out."""
-        batches = [batch for batch in self._held if batch.until > now]
-        self._held.clear()
-        self.held_bytes = 0
+        batches = [batch for batch in self._queue if batch.deadline > now]
+        self._queue.clear()
+        self.queued_bytes = 0
         return batches
 
 
-def entries_of(batches: Sequence[bytes]) -> list[bytes]:
+def pack_into_entries(batches: Sequence[bytes]) -> list[bytes]:
     """The data of entries that hold the batches, in order."""
     if len(batches) == 1:
         return list(batches)

@@ -8,7 +8,7 @@ from typing import Final
 
 _CONTEXT: Final = struct.Struct("<QQQ")
 
-OWN: Final = 1 << 63
+INTERNAL: Final = 1 << 63
 """Set in the number of raft's own requests, as opposed to apply's."""
 
 
@@ -19,13 +19,13 @@ class ReadContext:
     member: int
     incarnation: int
 
-    def pack(self, number: int) -> bytes:
+    def pack(self, read_id: int) -> bytes:
         """The context of a request."""
-        return _CONTEXT.pack(self.member, self.incarnation, number)
+        return _CONTEXT.pack(self.member, self.incarnation, read_id)
 
-    def number(self, context: bytes) -> int | None:
+    def read_id_of(self, context: bytes) -> int | None:
         """The request number, or None if the context is not from this generation."""
         if len(context) != _CONTEXT.size:
             return None  # a malformed context from a peer
-        member, incarnation, number = _CONTEXT.unpack(context)
-        return number if (member, incarnation) == (self.member, self.incarnation) else None
+        member, incarnation, read_id = _CONTEXT.unpack(context)
+        return read_id if (member, incarnation) == (self.member, self.incarnation) else None

@@ -16,9 +16,9 @@ from kvorum.node.links.requests import Op
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.membership import Membership
 from kvorum.node.raft import changes
-from kvorum.node.raft.changes import ChangeRequest, Conditions, Transfers
+from kvorum.node.raft.changes import ChangeRequest, ClusterView, PendingTransfers
 from kvorum.node.raft.core import (
-    NOBODY,
+    NO_MEMBER,
     ChangeType,
     ConfChange,
     ConfState,
@@ -37,7 +37,7 @@ from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 from kvorum.pb.rpc_pb2 import MoveLeaderRequest
 from kvorum.telemetry.log import Logger
 
-REMOVED_STAYS_S: Final = 1.0
+REMOVAL_GRACE_S: Final = 1.0
 """A removed member keeps running this long, so that the others learn of the removal (M18)."""
 
 MAX_QUEUE: Final = 100
@@ -50,8 +50,8 @@ Reply = Callable[[ChangeRequest, bytes], None]
 class Reconfiguration:
     """Raft's copy of the membership, as of the last entry released to apply, and the changes in flight.
 
-    `remotes` are the peers known before the log supplies the membership. `answer` routes a reply to the change's
-    origin; `pass_on` forwards a change to the leader.
+    `remotes` are the peers known before the log supplies the membership. `send_reply` routes a reply to the change's
+    origin; `forward` forwards a change to the leader.
     """
 
     def __init__(
@@ -63,8 +63,8 @@ class Reconfiguration:
         leadership: Leadership,
         now: Callable[[], float],
         logger: Logger,
-        answer: Reply,
-        pass_on: Callable[[int, ChangeRequest], None],
+        send_reply: Reply,
+        forward: Callable[[int, ChangeRequest], None],
     ) -> None:
         self._id = member_id
         self._strict = config.strict_reconfig_check
@@ -74,18 +74,18 @@ class Reconfiguration:
         self._leadership = leadership
         self._now = now
         self._logger = logger
-        self._answer = answer
-        self._pass_on = pass_on
+        self._send_reply = send_reply
+        self._forward = forward
         self.membership = Membership()
         self._states: deque[tuple[int, ConfState]] = deque()  # (first index, configuration)
         self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
-        self._transfers = Transfers()
+        self._transfers = PendingTransfers()
         self._removed_at: float | None = None
-        self.unsynced = 0
+        self.unsynced_index = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
         self._reported_removed: Collection[int] = ()  # last passed to the transport
-        self._promoted = 0
-        self._not_promoted: dict[str, int] = {}  # by error message
+        self._promotions = 0
+        self._failed_promotions: dict[str, int] = {}  # by error message
 
     def start(self, index: int, state: MembershipState) -> ConfState:
         """Starts from apply's `index` and membership."""
@@ -103,45 +103,44 @@ class Reconfiguration:
         return states[0][1]
 
     @property
-    def last_change(self) -> int:
+    def last_change_index(self) -> int:
         """The index of the last configuration change."""
         return self._states[-1][0]
 
     @property
     def is_learner(self) -> bool:
-        """Whether this member does not vote."""
         member = self.membership.get(self._id)
         return member is not None and member.isLearner
 
-    def execute(self, node: RawNode, entry: Entry) -> None:
+    def apply_entry(self, node: RawNode, entry: Entry) -> None:
         """Applies a committed membership entry to the core, the transport and the member list.
 
         Removed members are notified by `on_synced`.
         """
         _, index, type_, data = entry
         membership = self.membership
-        if type_ == EntryType.FOUNDING:
+        if type_ == EntryType.BOOTSTRAP:
             membership.found(data)
             state = ConfState()
             for voter in membership.conf_state().voters:
                 state = node.apply_conf_change(ConfChange(((ChangeType.ADD_VOTER, voter),)))
         else:
             conf_change = decode_change(data)
-            for ask in changes.asked(conf_change.context):
-                change = MemberChange.FromString(ask.body)
-                refusal = membership.check(ask.op, change)
-                if ask.op == Op.MEMBER_PROMOTE and node.leads:
-                    self._count_promotion(refusal)
-                if refusal is not None:
+            for handle_request in changes.decode_requests(conf_change.context):
+                change = MemberChange.FromString(handle_request.body)
+                rejection = membership.check(handle_request.op, change)
+                if handle_request.op == Op.MEMBER_PROMOTE and node.is_leader:
+                    self._count_promotion(rejection)
+                if rejection is not None:
                     return  # rejected on every member; apply returns the error
-                membership.execute(ask.op, change)
+                membership.execute(handle_request.op, change)
             state = node.apply_conf_change(conf_change)
         self._states.append((index, state))
-        self.unsynced = index
+        self.unsynced_index = index
         self._update_transport()
         if membership.is_removed(self._id) and self._removed_at is None:
-            self._removed_at = self._now() + REMOVED_STAYS_S
-            to = self.successor(node) if node.leads else None
+            self._removed_at = self._now() + REMOVAL_GRACE_S
+            to = self.best_transferee(node) if node.is_leader else None
             if to is not None:
                 node.transfer_leader(to)
 
@@ -151,106 +150,109 @@ class Reconfiguration:
         A notified member exits and its vote is lost. If one of two voters is removed, the other needs that vote until
         it knows of the removal, so only that voter notifies, and its learners do not.
         """
-        self.unsynced = 0
-        if not (self._sole_voter_left and self.is_learner):
+        self.unsynced_index = 0
+        if not (self._has_single_voter and self.is_learner):
             self._reported_removed = self.membership.state().removed
         self._update_transport()
 
     @property
-    def _sole_voter_left(self) -> bool:
+    def _has_single_voter(self) -> bool:
         return len(list(self.membership.voters())) == 1
 
     def _update_transport(self) -> None:
         # A joining member replays the log from the start, where the sending members may not appear yet.
         membership = self.membership
-        others = {member: urls for member, urls in self._remotes.items() if not membership.is_removed(member)}
-        others |= {member.ID: tuple(member.peerURLs) for member in membership.members() if member.ID != self._id}
-        self._transport.set_members(others, self._reported_removed)
+        peers = {member: urls for member, urls in self._remotes.items() if not membership.is_removed(member)}
+        peers |= {member.ID: tuple(member.peerURLs) for member in membership.members() if member.ID != self._id}
+        self._transport.set_members(peers, self._reported_removed)
 
     @property
-    def is_over(self) -> bool:
+    def should_exit(self) -> bool:
         """Whether this member was removed and may now exit.
 
         If several voters remain, they are a quorum of the old configuration. A single remaining voter may need this
         member's vote, so this member runs until that voter confirms the removal.
         """
-        return self._removed_at is not None and self._now() >= self._removed_at and not self._sole_voter_left
+        return self._removed_at is not None and self._now() >= self._removed_at and not self._has_single_voter
 
-    def successor(self, node: RawNode, among: Collection[int] | None = None) -> int | None:
+    def best_transferee(self, node: RawNode, candidates: Collection[int] | None = None) -> int | None:
         """The best transferee: the connected voter with the highest match index, then the oldest connection.
 
-        `among` restricts the candidates.
+        `candidates` restricts the candidates.
         """
         best: tuple[int, float] | None = None
-        successor = None
+        transferee = None
         for member, progress in node.progress.items():
             since = self._transport.connected_since(member) if member != self._id else None
-            if since is None or progress.is_learner or (among is not None and member not in among):
+            if since is None or progress.is_learner or (candidates is not None and member not in candidates):
                 continue
             rank = (progress.match, -since)
             if best is None or rank > best:
-                best, successor = rank, member
-        return successor
+                best, transferee = rank, member
+        return transferee
 
     # requests
 
-    def ask(self, node: RawNode, ask: ChangeRequest) -> None:
+    def handle_request(self, node: RawNode, request: ChangeRequest) -> None:
         """Handles a membership change or leadership transfer from a local front or a peer."""
-        if ask.op == Op.MOVE_LEADER:
-            self._move_leader(node, ask)
-        elif ask.op == Op.MEMBER_PROMOTE and not node.leads and node.lead != NOBODY:
-            self._pass_on(node.lead, ask)
+        if request.op == Op.MOVE_LEADER:
+            self._move_leader(node, request)
+        elif request.op == Op.MEMBER_PROMOTE and not node.is_leader and node.lead != NO_MEMBER:
+            self._forward(node.lead, request)
         else:
-            refusal = changes.refusal(ask.op, MemberChange.FromString(ask.body), self._surroundings(node))
-            if node.lead == NOBODY and refusal in (None, errors.NOT_LEADER):
-                refusal = errors.NO_LEADER
-            if refusal is not None:
-                if ask.op == Op.MEMBER_PROMOTE and node.leads:
-                    self._count_promotion(refusal)
-                self._refuse(ask, refusal)
+            rejection = changes.check_change(
+                request.op, MemberChange.FromString(request.body), self._cluster_view(node)
+            )
+            if node.lead == NO_MEMBER and rejection in (None, errors.NOT_LEADER):
+                rejection = errors.NO_LEADER
+            if rejection is not None:
+                if request.op == Op.MEMBER_PROMOTE and node.is_leader:
+                    self._count_promotion(rejection)
+                self._reject(request, rejection)
             else:
-                self._propose(node, ask)
+                self._propose(node, request)
 
-    def _refuse(self, ask: ChangeRequest, status: Status) -> None:
-        self._answer(ask, changes.refused(ask, status))
+    def _reject(self, handle_request: ChangeRequest, status: Status) -> None:
+        self._send_reply(handle_request, changes.error_reply(handle_request, status))
 
-    def _count_promotion(self, refusal: Status | None) -> None:
-        if refusal is None:
-            self._promoted += 1
+    def _count_promotion(self, rejection: Status | None) -> None:
+        if rejection is None:
+            self._promotions += 1
         else:
-            self._not_promoted[refusal.message] = self._not_promoted.get(refusal.message, 0) + 1
+            self._failed_promotions[rejection.message] = self._failed_promotions.get(rejection.message, 0) + 1
 
-    def figures(self) -> MetricValues:
-        """The membership metrics."""
+    def metrics(self) -> MetricValues:
         return {
             "etcd_server_is_learner": int(self.is_learner),
-            "etcd_server_learner_promote_successes": self._promoted,
-            "etcd_server_learner_promote_failures": [[[reason], n] for reason, n in self._not_promoted.items()],
+            "etcd_server_learner_promote_successes": self._promotions,
+            "etcd_server_learner_promote_failures": [[[reason], n] for reason, n in self._failed_promotions.items()],
         }
 
     def connected_since(self) -> dict[int, float]:
         """The members that this one is connected with now, and since when."""
         members = [member.ID for member in self.membership.members()]
         since = {member: self._transport.connected_since(member) for member in members if member != self._id}
-        return {member: at for member, at in since.items() if at is not None}
+        return {member: since_s for member, since_s in since.items() if since_s is not None}
 
-    def _surroundings(self, node: RawNode) -> Conditions:
-        return Conditions(
+    def _cluster_view(self, node: RawNode) -> ClusterView:
+        return ClusterView(
             member_id=self._id,
             membership=self.membership,
             connected_since=self.connected_since(),
-            matches={member: progress.match for member, progress in node.progress.items()} if node.leads else {},
+            matches={member: progress.match for member, progress in node.progress.items()} if node.is_leader else {},
             now=self._now(),
             strict=self._strict,
         )
 
-    def _propose(self, node: RawNode, ask: ChangeRequest) -> None:
-        change = changes.conf_change(ask.op, MemberChange.FromString(ask.body), ask.batch)
+    def _propose(self, node: RawNode, handle_request: ChangeRequest) -> None:
+        change = changes.conf_change(
+            handle_request.op, MemberChange.FromString(handle_request.body), handle_request.batch
+        )
         message = Message(
             MessageType.PROP, sender=self._id, entries=[(0, 0, EntryType.CONF_CHANGE, encode_change(change))]
         )
         if not self.propose(node, message):
-            self._refuse(ask, errors.LEADER_CHANGED)
+            self._reject(handle_request, errors.LEADER_CHANGED)
 
     def propose(self, node: RawNode, message: Message) -> bool:
         """Proposes a local or forwarded change. The leader queues it while another is in flight (the core would replace
@@ -258,9 +260,9 @@ class Reconfiguration:
 
         Returns False if it is dropped.
         """
-        if node.leads:
-            self._leadership.take_grant_back()
-        if node.leads and (self._queue or not self._may_change(node)):
+        if node.is_leader:
+            self._leadership.revoke_grant()
+        if node.is_leader and (self._queue or not self._can_change(node)):
             if len(self._queue) < MAX_QUEUE:
                 self._queue.append((self._now() + self._request_timeout_s, message))
             return True
@@ -274,11 +276,11 @@ class Reconfiguration:
         """Proposes the oldest queued change if possible. A deposed leader drops its queue, and those requests time
         out."""
         queue = self._queue
-        if queue and not node.leads:
+        if queue and not node.is_leader:
             queue.clear()
-        while queue and self._may_change(node):
-            until, message = queue.popleft()
-            if until > self._now():
+        while queue and self._can_change(node):
+            deadline, message = queue.popleft()
+            if deadline > self._now():
                 try:
                     node.step(message)
                 except ProposalDropped as error:
@@ -286,28 +288,28 @@ class Reconfiguration:
         if not queue:
             self._leadership.allow_grant(node)
 
-    def _may_change(self, node: RawNode) -> bool:
-        return not self._leadership.granted and node.may_change and node.lead_transferee == NOBODY
+    def _can_change(self, node: RawNode) -> bool:
+        return not self._leadership.is_granted and node.can_change_membership and node.lead_transferee == NO_MEMBER
 
-    def _move_leader(self, node: RawNode, ask: ChangeRequest) -> None:
-        target = MoveLeaderRequest.FromString(ask.body).targetID
-        refusal = changes.transfer_refusal(target, self._id, node.lead, self.membership)
-        if refusal is not None:
-            self._refuse(ask, refusal)
+    def _move_leader(self, node: RawNode, handle_request: ChangeRequest) -> None:
+        target = MoveLeaderRequest.FromString(handle_request.body).targetID
+        rejection = changes.check_transfer(target, self._id, node.lead, self.membership)
+        if rejection is not None:
+            self._reject(handle_request, rejection)
         elif target == self._id:
-            self._answer(ask, changes.moved(ask))
+            self._send_reply(handle_request, changes.transfer_success_reply(handle_request))
         else:
             self._logger.info("leadership transfer starting", current_leader=f"{self._id:x}", transferee=f"{target:x}")
             node.transfer_leader(target)
-            self._transfers.add_waiter(target, ask, self._now() + self._request_timeout_s)
+            self._transfers.add_waiter(target, handle_request, self._now() + self._request_timeout_s)
 
     def on_leader(self, node: RawNode) -> list[tuple[int, bytes]]:
         """Returns the replies to the MoveLeader calls that a leader change completes."""
         return self._transfers.on_leader(node.lead) if self._transfers else []
 
-    def late_transfers(self, node: RawNode) -> list[tuple[int, bytes]]:
+    def expire_transfers(self, node: RawNode) -> list[tuple[int, bytes]]:
         """Returns the replies to timed-out MoveLeader calls; the core aborts after an election timeout."""
         if not self._transfers:
             return []
-        given_up = node.leads and node.lead_transferee == NOBODY
-        return self._transfers.expire(float("inf") if given_up else self._now())
+        is_aborted = node.is_leader and node.lead_transferee == NO_MEMBER
+        return self._transfers.expire(float("inf") if is_aborted else self._now())

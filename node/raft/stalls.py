@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvorum.node.config import Config
-from kvorum.node.raft.core import NOBODY, RawNode
+from kvorum.node.raft.core import NO_MEMBER, RawNode
 from kvorum.node.raft.delivery import Delivery
 from kvorum.node.raft.reconfiguration import Reconfiguration
 from kvorum.node.raft.wal.log import WriteAheadLog
@@ -21,7 +21,8 @@ from kvorum.telemetry.log import Logger
 
 
 class StallDetector:
-    """The leader's stall monitor. `ask` queries a peer's applied index; `on_executed` receives the response."""
+    """The leader's stall monitor. `query_applied` queries a peer's applied index; `on_peer_applied` receives the
+    response."""
 
     def __init__(
         self,
@@ -29,62 +30,62 @@ class StallDetector:
         delivery: Delivery,
         writer: LogWriter,
         log: WriteAheadLog,
-        members: Reconfiguration,
+        reconfiguration: Reconfiguration,
         now: Callable[[], float],
         logger: Logger,
-        ask: Callable[[int], None],
+        query_applied: Callable[[int], None],
     ) -> None:
-        self._patience_s = config.election_timeout_s
+        self._timeout_s = config.election_timeout_s
         self._delivery = delivery
         self._writer = writer
         self._log = log
-        self._members = members
+        self._reconfiguration = reconfiguration
         self._now = now
         self._logger = logger
-        self._ask = ask
-        self._stalled_at = 0  # the applied index when the peers were queried
-        self._ahead: dict[int, float] = {}  # since when each peer is known to be ahead
+        self._query_applied = query_applied
+        self._stalled_index = 0  # the applied index when the peers were queried
+        self._ahead_since: dict[int, float] = {}  # since when each peer is known to be ahead
         self._wal_behind = (0, 0, 0.0)  # term, last synced index, and since when a quorum has synced more
 
     def tick(self, node: RawNode) -> None:
         """Called once per heartbeat interval on the leader."""
         delivery = self._delivery
-        if self._writer.stalled and node.commit > self._log.last_index:
-            why = "no disk space for the WAL"
-            to = self._members.successor(node)
-        elif self._sync_hangs(node):
-            why = "WAL sync is stalled"
-            to = self._members.successor(node)
-        elif delivery.is_stalled(self._patience_s):
-            why = "apply makes no progress"
-            to = self._members.successor(node, self._overtaken_by(node))
+        if self._writer.is_blocked and node.commit > self._log.last_index:
+            reason = "no disk space for the WAL"
+            to = self._reconfiguration.best_transferee(node)
+        elif self._is_sync_stalled(node):
+            reason = "WAL sync is stalled"
+            to = self._reconfiguration.best_transferee(node)
+        elif delivery.is_stalled(self._timeout_s):
+            reason = "apply makes no progress"
+            to = self._reconfiguration.best_transferee(node, self._peers_ahead(node))
         else:
             return
-        if to is not None and node.lead_transferee == NOBODY:
+        if to is not None and node.lead_transferee == NO_MEMBER:
             delivery.reset_stall_timer()
-            self._logger.warn(f"{why}; transferring leadership", to=f"{to:x}", applied=delivery.executed)
+            self._logger.warn(f"{reason}; transferring leadership", to=f"{to:x}", applied=delivery.applied_index)
             node.transfer_leader(to)
 
-    def on_executed(self, member: int, index: int) -> None:
+    def on_peer_applied(self, member: int, index: int) -> None:
         """A peer has applied at least `index`."""
-        if index > self._stalled_at:
-            self._ahead.setdefault(member, self._now())
+        if index > self._stalled_index:
+            self._ahead_since.setdefault(member, self._now())
 
-    def _sync_hangs(self, node: RawNode) -> bool:
-        own = node.progress.get(node.id)
-        if not self._writer.syncing or own is None or node.commit <= own.match:
+    def _is_sync_stalled(self, node: RawNode) -> bool:
+        own_progress = node.progress.get(node.id)
+        if not self._writer.is_syncing or own_progress is None or node.commit <= own_progress.match:
             return False
-        if self._wal_behind[:2] != (node.term, own.match):
-            self._wal_behind = (node.term, own.match, self._now())
-        return self._now() - self._wal_behind[2] >= self._patience_s
+        if self._wal_behind[:2] != (node.term, own_progress.match):
+            self._wal_behind = (node.term, own_progress.match, self._now())
+        return self._now() - self._wal_behind[2] >= self._timeout_s
 
-    def _overtaken_by(self, node: RawNode) -> set[int]:
-        executed = self._delivery.executed
-        if executed != self._stalled_at:
-            self._stalled_at = executed
-            self._ahead.clear()
+    def _peers_ahead(self, node: RawNode) -> set[int]:
+        applied_index = self._delivery.applied_index
+        if applied_index != self._stalled_index:
+            self._stalled_index = applied_index
+            self._ahead_since.clear()
         for member, progress in node.progress.items():
             if member != node.id and not progress.is_learner:
-                self._ask(member)
-        before = self._now() - self._patience_s
-        return {member for member, since in self._ahead.items() if since <= before}
+                self._query_applied(member)
+        cutoff = self._now() - self._timeout_s
+        return {member for member, since in self._ahead_since.items() if since <= cutoff}

@@ -26,9 +26,9 @@ from kvorum.node.raft.data_check import METADATA as METADATA
 from kvorum.node.raft.data_check import LogMismatch as LogMismatch
 from kvorum.node.raft.data_check import check_position, confirm_wal
 from kvorum.node.raft.wal.activity import DiskActivity
-from kvorum.node.raft.wal.disk import DiskDirectory, keep_names
+from kvorum.node.raft.wal.disk import DiskDirectory, sync_directory_tree
 from kvorum.node.raft.wal.errors import LogFull
-from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
+from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.replay import Replay
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 from kvorum.runtime.lifeline import Lifeline
@@ -72,22 +72,24 @@ def open_log(child: ChildContext, logger: Logger, activity: DiskActivity | None 
 
     with child.lifeline.long_operation("opening the WAL"), ExitStack() as on_error:
         on_error.callback(directory.close)
-        if holds_log(directory):
-            log = _reopen(directory, fsync, confirm, child.lifeline, logger)
+        if contains_wal(directory):
+            log = _open_existing(directory, fsync, confirm, child.lifeline, logger)
         else:
             confirm(None)
             log = WriteAheadLog.create(directory, metadata, fsync=fsync)
         on_error.pop_all()
     if fsync:  # peers rely on this member from now on, and the WAL's creator may have crashed before this sync
-        keep_names(directory.path)
-        keep_names(Path(config.db_path).parent)
-    if log.torn is not None:
-        logger.warn("truncated a torn write at the end of the WAL", file=log.torn.file, offset=log.torn.offset)
-    found(log, child.founding)
+        sync_directory_tree(directory.path)
+        sync_directory_tree(Path(config.db_path).parent)
+    if log.torn_tail is not None:
+        logger.warn(
+            "truncated a torn write at the end of the WAL", file=log.torn_tail.file, offset=log.torn_tail.offset
+        )
+    write_bootstrap_entry(log, child.founding)
     return log
 
 
-def _reopen(
+def _open_existing(
     directory: DiskDirectory, fsync: bool, confirm: Callable[[Replay], None], lifeline: Lifeline, logger: Logger
 ) -> WriteAheadLog:
     while True:
@@ -100,10 +102,10 @@ def _reopen(
             raise Stopped
 
 
-def found(log: WriteAheadLog, founding: bytes) -> None:
+def write_bootstrap_entry(log: WriteAheadLog, bootstrap_data: bytes) -> None:
     """Writes the bootstrap entry, unless it exists or the member is joining a cluster."""
-    if founding and log.last_index == 0 and log.hard_state.term == 0:
-        log.append([(1, 1, EntryType.FOUNDING, founding)], HardState(1, 0, 1))
+    if bootstrap_data and log.last_index == 0 and log.hard_state.term == 0:
+        log.append([(1, 1, EntryType.BOOTSTRAP, bootstrap_data)], HardState(1, 0, 1))
         log.sync()
 
 
@@ -125,28 +127,28 @@ def force_new_cluster(log: WriteAheadLog, member_id: int, state: MembershipState
     membership = Membership.restore(state)
     has_catalog = REPLICATION.name in required_by(state.store_format)
     for _, _, type_, data in _entries_from(log, applied + 1):
-        if type_ == EntryType.FOUNDING:
+        if type_ == EntryType.BOOTSTRAP:
             membership.found(data)
         elif type_ == EntryType.CONF_CHANGE:
-            for ask in changes.asked(decode_change(data).context):
-                change = MemberChange.FromString(ask.body)
-                if membership.check(ask.op, change) is None:
-                    membership.execute(ask.op, change)
+            for request in changes.decode_requests(decode_change(data).context):
+                change = MemberChange.FromString(request.body)
+                if membership.check(request.op, change) is None:
+                    membership.execute(request.op, change)
         elif not has_catalog:
             ops = (record[OP_OFFSET] for batch in iter_batches(data) for record in iter_records(data, batch))
             has_catalog = not (REPLICATION.ops | KEYSPACES.ops).isdisjoint(ops)
-    own = membership.get(member_id)
-    if own is None:
+    local_member = membership.get(member_id)
+    if local_member is None:
         raise LogMismatch(f"member {member_id:x} was removed from its cluster: its data cannot bootstrap a new cluster")
-    wanted = [(Op.MEMBER_PROMOTE, member_id)] if own.isLearner else []
+    operations = [(Op.MEMBER_PROMOTE, member_id)] if local_member.isLearner else []
     others = [member.ID for member in membership.members() if member.ID != member_id]
-    wanted += [(Op.MEMBER_REMOVE, other) for other in others]
+    operations += [(Op.MEMBER_REMOVE, other) for other in others]
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
     if has_catalog:
         batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1, [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)])
         entries.append((term, log.last_index + 1, EntryType.NORMAL, batch))
-    for op, target in wanted:
+    for op, target in operations:
         change = MemberChange(ID=target)
         record = pack_record(op, change.SerializeToString())
         batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1 + len(entries), [record])
@@ -178,12 +180,12 @@ def core_config(config: Config, member_id: int, applied: int) -> RaftConfig:
         check_quorum=True,
         pre_vote=config.pre_vote,
         quiet_commits=True,
-        thrifty_reads=True,
-        applies_at_once=True,
+        quorum_only_reads=True,
+        applies_inline=True,
     )
 
 
-def starting_state(log: WriteAheadLog, applied: int) -> HardState:
+def initial_hard_state(log: WriteAheadLog, applied: int) -> HardState:
     """The initial hard state. Applied entries are committed, even if the WAL's commit index is lower.
 
     So is every membership change but the last, because a leader proposes one only after applying its predecessor (Raft
@@ -192,8 +194,8 @@ def starting_state(log: WriteAheadLog, applied: int) -> HardState:
     """
     term, vote, commit = log.hard_state
     commit = max(commit, applied, log.snapshot.index)
-    changes_behind = [entry[1] for entry in _entries_from(log, commit + 1) if entry[2] != EntryType.NORMAL]
-    return HardState(term, vote, changes_behind[-2] if len(changes_behind) > 1 else commit)
+    change_indexes = [entry[1] for entry in _entries_from(log, commit + 1) if entry[2] != EntryType.NORMAL]
+    return HardState(term, vote, change_indexes[-2] if len(change_indexes) > 1 else commit)
 
 
 def _entries_from(log: WriteAheadLog, index: int) -> Iterator[Entry]:

@@ -50,5 +50,5 @@ class Transport(Protocol):
     def connected_since(self, member: int) -> float | None:
         """Since when (monotonic seconds) `member` has been continuously connected; None if it is not."""
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         """The peer connection metrics; see `kvorum.node.links.stats`."""

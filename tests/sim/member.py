@@ -20,8 +20,8 @@ from kvorum.node.links.shared_indexes import SharedIndexes
 from kvorum.node.membership import TABLE, Membership
 from kvorum.node.processes.child import ChildContext, HeldFile, Role
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.start import METADATA, found
-from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
+from kvorum.node.raft.start import METADATA, write_bootstrap_entry
+from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.watch.process import Watch
 from kvorum.pb.rpc_pb2 import Member
 from kvorum.telemetry.log import Level, LogFormat, Logger
@@ -290,13 +290,13 @@ class Generation:
 
     def stop(self) -> None:
         """The supervisor says stop: leadership is handed on, then apply flushes, then all is over."""
-        self.raft.post(self.driver.hand_over)
+        self.raft.post(self.driver.transfer_leadership)
         give_up_at = self.scheduler.now_s + self.member.config.election_timeout_s
 
         def look() -> None:
             if not self.alive:
                 return
-            if self.driver.handing_over and self.scheduler.now_s < give_up_at:
+            if self.driver.is_transferring_leadership and self.scheduler.now_s < give_up_at:
                 self.scheduler.after(0.02, look)
                 return
             try:
@@ -429,7 +429,7 @@ class Generation:
             remotes=member.remotes,
             links=links,
             log=log,
-            received=snapshots,
+            received_snapshots=snapshots,
             disk=LogThreads(log, member.disk, worker, self.scheduler, partial(self.world.note, member.id)),
             transport=endpoint,
             now=worker.now,
@@ -440,7 +440,7 @@ class Generation:
             indexes=self.indexes,
             call_soon=worker.post,
             call_later=worker.later,
-            is_cpu_short=lambda: self.incarnation % 2 == 0,
+            is_cpu_saturated=lambda: self.incarnation % 2 == 0,
         )
         endpoint.handlers = driver
         snapshots.driver = driver
@@ -474,7 +474,7 @@ class Generation:
         member = self.member
         settings = self.world.settings
         directory = member.disk.directory()
-        if holds_log(directory):
+        if contains_wal(directory):
             log = WriteAheadLog.open(
                 directory, segment_bytes=settings.segment_bytes, cache_bytes=CACHE_BYTES, fsync=settings.fsync
             )
@@ -483,7 +483,7 @@ class Generation:
             log = WriteAheadLog.create(
                 directory, metadata, segment_bytes=settings.segment_bytes, cache_bytes=CACHE_BYTES, fsync=settings.fsync
             )
-        found(log, member.founding)
+        write_bootstrap_entry(log, member.founding)
         return log
 
     def _finish(self, why: str) -> None:

@@ -208,7 +208,7 @@ class Endpoint:
         since = self._network.connected_since(self.member, member)
         return None if since is None else self._to_clock(since)
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         """See Transport."""
         return {}
 

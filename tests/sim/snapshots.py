@@ -26,18 +26,18 @@ class MemberSnapshots:
 
     # ReceivedSnapshots
 
-    def decide(self, index: int) -> None:
+    def mark_for_install(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
         places.decide(self._snap_path, index, self._databases)
 
-    def refuse(self, index: int) -> None:
+    def reject(self, index: int) -> None:
         """See ReceivedSnapshots."""
         assert index == self._index
         self._index = 0
         self._aside(lambda: places.refuse(self._snap_path, index, self._databases))
 
-    def is_decided(self) -> bool:
+    def is_install_pending(self) -> bool:
         """See ReceivedSnapshots."""
         return places.decided(self._snap_path, self._databases) is not None
 
@@ -55,7 +55,7 @@ class MemberSnapshots:
         """See Snapshots."""
         snapshot = message.snapshot
         assert snapshot is not None
-        term, commit = self.driver.standing
+        term, commit = self.driver.term_and_commit
         if message.term < term or self._index:
             return False
         if snapshot.index <= commit:

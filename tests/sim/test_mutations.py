@@ -47,9 +47,9 @@ def acknowledges_before_the_sync(patch: Patch) -> None:
     begin = LogWriter._begin_sync
 
     def eager(self: LogWriter) -> None:
-        waiting = self._take()
+        waiting = self._take_pending()
         begin(self)
-        self._finish(waiting)
+        self._release(waiting)
 
     patch.setattr(LogWriter, "_begin_sync", eager)
 
@@ -59,7 +59,7 @@ def responds_before_the_wal_sync(patch: Patch) -> None:
 
 
 def keeps_leading_with_a_hung_disk(patch: Patch) -> None:
-    patch.setattr(StallDetector, "_sync_hangs", lambda self, node: False)
+    patch.setattr(StallDetector, "_is_sync_stalled", lambda self, node: False)
 
 
 def reads_without_a_read_index(patch: Patch) -> None:
@@ -85,13 +85,13 @@ def votes_for_a_shorter_log(patch: Patch) -> None:
 
 def applies_what_is_not_committed(patch: Patch) -> None:
     """A follower takes whatever its leader sends for committed."""
-    append = follower._append
+    append = follower._handle_append
 
     def hasty(raft: Any, message: Any) -> None:
         message.commit = message.index + len(message.entries)
         append(raft, message)
 
-    patch.setattr(follower, "_append", hasty)
+    patch.setattr(follower, "_handle_append", hasty)
 
 
 def writes_the_cursor_late(patch: Patch) -> None:
@@ -144,29 +144,29 @@ def says_flushed_before_it_is(patch: Patch) -> None:
 
 
 def sends_members_away_before_that_is_on_disk(patch: Patch) -> None:
-    patch.setattr(LogWriter, "keep_commit", lambda self, index: True)
+    patch.setattr(LogWriter, "persist_commit", lambda self, index: True)
 
 
 def takes_quiet_hours_for_standing_still(patch: Patch) -> None:
     """And hands leadership on to anybody, though all are busy with the same."""
-    hand_out = Delivery.hand_out
+    hand_out = Delivery.deliver
 
     def unaware(self: Delivery, entries: Any) -> None:
-        since = self._waited_since
+        since = self._waiting_since
         hand_out(self, entries)
-        self._waited_since = since
+        self._waiting_since = since
 
-    patch.setattr(Delivery, "hand_out", unaware)
-    patch.setattr(StallDetector, "_overtaken_by", lambda self, node: set(node.progress) - {node.id})
+    patch.setattr(Delivery, "deliver", unaware)
+    patch.setattr(StallDetector, "_peers_ahead", lambda self, node: set(node.progress) - {node.id})
 
 
 def trusts_what_can_be_read_after_a_failed_sync(patch: Patch) -> None:
-    patch.setattr(log, "_keep", lambda file, *_: file.sync())
+    patch.setattr(log, "_rewrite_durably", lambda file, *_: file.sync())
 
 
 def writes_again_what_linux_has_given_up(patch: Patch) -> None:
     """Without letting go of the pages first."""
-    patch.setattr(SimulatedFile, "forget", lambda self: None)
+    patch.setattr(SimulatedFile, "drop_cache", lambda self: None)
 
 
 def remembers_rights_that_were_taken(patch: Patch) -> None:

@@ -195,7 +195,7 @@ class StateMachine(KeyspaceMachine):
             if type_ == NORMAL:
                 for batch in iter_batches(frame, offset, offset + length):
                     slice_cost = yield from self._execute_batch(frame, index, batch, self._handlers, slice_cost)
-            elif type_ == EntryType.FOUNDING:
+            elif type_ == EntryType.BOOTSTRAP:
                 self._add_rows(self.membership.found(frame[offset : offset + length]))
             else:  # Raft's internal changes, such as leaving a joint configuration, have no context
                 try:

@@ -9,14 +9,14 @@ from kvorum.node.raft.core.change import (
     encode_change,
     encode_conf_state,
 )
-from kvorum.node.raft.core.confchange import ChangeRefused, Configuration
+from kvorum.node.raft.core.confchange import ChangeRejected, Configuration
 from kvorum.node.raft.core.config import RaftConfig, ReadOnly
 from kvorum.node.raft.core.errors import NotFromStorage, PeerNotFound, ProposalDropped
 from kvorum.node.raft.core.messages import (
     APPEND_THREAD,
     APPLY_THREAD,
     NO_LIMIT,
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     Entry,
     EntryType,
@@ -35,9 +35,9 @@ from kvorum.node.raft.core.storage import MemoryStorage, Storage
 __all__ = [
     "APPEND_THREAD",
     "APPLY_THREAD",
-    "NOBODY",
     "NO_LIMIT",
-    "ChangeRefused",
+    "NO_MEMBER",
+    "ChangeRejected",
     "ChangeType",
     "ConfChange",
     "ConfState",

@@ -10,20 +10,20 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from kvorum.node.raft.core.change import ChangeType, ConfChange
-from kvorum.node.raft.core.messages import NOBODY, ConfState
+from kvorum.node.raft.core.messages import NO_MEMBER, ConfState
 from kvorum.node.raft.core.progress import Progress
 
 MakeProgress: TypeAlias = Callable[[bool], Progress]
 """The progress of a new member, given whether it is a learner."""
 
-Single: TypeAlias = tuple[ChangeType, int]
+SingleChange: TypeAlias = tuple[ChangeType, int]
 
 
-class ChangeRefused(Exception):
+class ChangeRejected(Exception):
     """The change is invalid for the current configuration."""
 
 
-def _ids(members: Iterable[int]) -> str:
+def _format_ids(members: Iterable[int]) -> str:
     return "(" + " ".join(str(member) for member in sorted(members)) + ")"
 
 
@@ -38,12 +38,10 @@ class Configuration:
     auto_leave: bool = False
 
     @property
-    def joint(self) -> bool:
-        """Whether two majorities must agree."""
+    def is_joint(self) -> bool:
         return bool(self.outgoing)
 
     def copy(self) -> "Configuration":
-        """A copy that can be modified."""
         return Configuration(
             set(self.incoming), set(self.outgoing), set(self.learners), set(self.learners_next), self.auto_leave
         )
@@ -59,13 +57,13 @@ class Configuration:
         )
 
     def __str__(self) -> str:
-        text = "voters=" + _ids(self.incoming)
+        text = "voters=" + _format_ids(self.incoming)
         if self.outgoing:
-            text += "&&" + _ids(self.outgoing)
+            text += "&&" + _format_ids(self.outgoing)
         if self.learners:
-            text += " learners=" + _ids(self.learners)
+            text += " learners=" + _format_ids(self.learners)
         if self.learners_next:
-            text += " learners_next=" + _ids(self.learners_next)
+            text += " learners_next=" + _format_ids(self.learners_next)
         if self.auto_leave:
             text += " autoleave"
         return text
@@ -79,7 +77,6 @@ class TrackedMembers:
     progress: dict[int, Progress]
 
     def copy(self) -> "TrackedMembers":
-        """A copy that can be modified."""
         return TrackedMembers(self.configuration.copy(), {member: pr.copy() for member, pr in self.progress.items()})
 
     def check(self) -> None:
@@ -94,40 +91,42 @@ class TrackedMembers:
         assert conf.outgoing or not (conf.learners_next or conf.auto_leave), f"not joint: {conf}"
 
 
-def simple(membership: TrackedMembers, changes: Iterable[Single], make: MakeProgress) -> TrackedMembers:
+def apply_simple(
+    membership: TrackedMembers, changes: Iterable[SingleChange], make_progress: MakeProgress
+) -> TrackedMembers:
     """Applies changes without joint consensus. Raises ChangeRefused, for example if several voters change."""
-    if membership.configuration.joint:
-        raise ChangeRefused("can't apply simple config change in joint config")
-    after = membership.copy()
-    _apply(after, changes, make)
-    if len(membership.configuration.incoming ^ after.configuration.incoming) > 1:
-        raise ChangeRefused("more than one voter changed without entering joint config")
-    after.check()
-    return after
+    if membership.configuration.is_joint:
+        raise ChangeRejected("can't apply simple config change in joint config")
+    updated = membership.copy()
+    _apply(updated, changes, make_progress)
+    if len(membership.configuration.incoming ^ updated.configuration.incoming) > 1:
+        raise ChangeRejected("more than one voter changed without entering joint config")
+    updated.check()
+    return updated
 
 
 def enter_joint(
-    membership: TrackedMembers, changes: Iterable[Single], make: MakeProgress, *, auto_leave: bool
+    membership: TrackedMembers, changes: Iterable[SingleChange], make_progress: MakeProgress, *, auto_leave: bool
 ) -> TrackedMembers:
     """The changes as a joint configuration. Raises ChangeRefused."""
-    if membership.configuration.joint:
-        raise ChangeRefused("config is already joint")
+    if membership.configuration.is_joint:
+        raise ChangeRejected("config is already joint")
     if not membership.configuration.incoming:
-        raise ChangeRefused("can't make a zero-voter config joint")
-    after = membership.copy()
-    after.configuration.outgoing = set(after.configuration.incoming)
-    _apply(after, changes, make)
-    after.configuration.auto_leave = auto_leave
-    after.check()
-    return after
+        raise ChangeRejected("can't make a zero-voter config joint")
+    updated = membership.copy()
+    updated.configuration.outgoing = set(updated.configuration.incoming)
+    _apply(updated, changes, make_progress)
+    updated.configuration.auto_leave = auto_leave
+    updated.check()
+    return updated
 
 
 def leave_joint(membership: TrackedMembers) -> TrackedMembers:
     """Only the incoming voters remain, and the learners. Raises ChangeRefused when the configuration is not joint."""
-    if not membership.configuration.joint:
-        raise ChangeRefused("can't leave a non-joint config")
-    after = membership.copy()
-    conf, progress = after.configuration, after.progress
+    if not membership.configuration.is_joint:
+        raise ChangeRejected("can't leave a non-joint config")
+    updated = membership.copy()
+    conf, progress = updated.configuration, updated.progress
     for member in conf.learners_next:
         conf.learners.add(member)
         progress[member].is_learner = True
@@ -137,32 +136,32 @@ def leave_joint(membership: TrackedMembers) -> TrackedMembers:
             del progress[member]
     conf.outgoing = set()
     conf.auto_leave = False
-    after.check()
-    return after
+    updated.check()
+    return updated
 
 
-def change(membership: TrackedMembers, conf_change: ConfChange, make: MakeProgress) -> TrackedMembers:
+def change(membership: TrackedMembers, conf_change: ConfChange, make_progress: MakeProgress) -> TrackedMembers:
     """The configuration after a proposed change. Raises ChangeRefused; same arguments, same result on every member."""
     if conf_change.leaves_joint:
         return leave_joint(membership)
     if conf_change.enters_joint:
-        return enter_joint(membership, conf_change.changes, make, auto_leave=conf_change.auto_leave)
-    return simple(membership, conf_change.changes, make)
+        return enter_joint(membership, conf_change.changes, make_progress, auto_leave=conf_change.auto_leave)
+    return apply_simple(membership, conf_change.changes, make_progress)
 
 
-def restore(state: ConfState, make: MakeProgress) -> TrackedMembers:
+def restore(state: ConfState, make_progress: MakeProgress) -> TrackedMembers:
     """Rebuilds a snapshot's configuration by applying equivalent changes to an empty one."""
     membership = TrackedMembers(Configuration(), {})
-    incoming: list[Single] = [(ChangeType.ADD_VOTER, member) for member in state.voters]
+    incoming: list[SingleChange] = [(ChangeType.ADD_VOTER, member) for member in state.voters]
     incoming += [(ChangeType.ADD_LEARNER, member) for member in (*state.learners, *state.learners_next)]
     if not state.voters_outgoing:
         for single in incoming:
-            membership = simple(membership, (single,), make)
+            membership = apply_simple(membership, (single,), make_progress)
     else:
         for member in state.voters_outgoing:
-            membership = simple(membership, ((ChangeType.ADD_VOTER, member),), make)
-        removals: list[Single] = [(ChangeType.REMOVE, member) for member in state.voters_outgoing]
-        membership = enter_joint(membership, removals + incoming, make, auto_leave=state.auto_leave)
+            membership = apply_simple(membership, ((ChangeType.ADD_VOTER, member),), make_progress)
+        removals: list[SingleChange] = [(ChangeType.REMOVE, member) for member in state.voters_outgoing]
+        membership = enter_joint(membership, removals + incoming, make_progress, auto_leave=state.auto_leave)
     assert membership.configuration.conf_state() == normal_form(state), f"{state} became {membership.configuration}"
     return membership
 
@@ -178,49 +177,49 @@ def normal_form(state: ConfState) -> ConfState:
     )
 
 
-def _apply(membership: TrackedMembers, changes: Iterable[Single], make: MakeProgress) -> None:
+def _apply(membership: TrackedMembers, changes: Iterable[SingleChange], make_progress: MakeProgress) -> None:
     conf, progress = membership.configuration, membership.progress
     for type_, member in changes:
-        if member == NOBODY:
+        if member == NO_MEMBER:
             continue  # lets the application cancel a change that is already in the log
         match type_:
             case ChangeType.ADD_VOTER:
-                _add_voter(conf, progress, member, make)
+                _add_voter(conf, progress, member, make_progress)
             case ChangeType.ADD_LEARNER:
-                _add_learner(conf, progress, member, make)
+                _add_learner(conf, progress, member, make_progress)
             case ChangeType.REMOVE:
                 _remove(conf, progress, member)
             case ChangeType.UPDATE:
                 pass
     if not conf.incoming:
-        raise ChangeRefused("removed all voters")
+        raise ChangeRejected("removed all voters")
 
 
-def _add_voter(conf: Configuration, progress: dict[int, Progress], member: int, make: MakeProgress) -> None:
-    known = progress.get(member)
-    if known is None:
-        progress[member] = make(False)
+def _add_voter(conf: Configuration, progress: dict[int, Progress], member: int, make_progress: MakeProgress) -> None:
+    existing = progress.get(member)
+    if existing is None:
+        progress[member] = make_progress(False)
     else:
-        known.is_learner = False
+        existing.is_learner = False
     conf.learners.discard(member)
     conf.learners_next.discard(member)
     conf.incoming.add(member)
 
 
-def _add_learner(conf: Configuration, progress: dict[int, Progress], member: int, make: MakeProgress) -> None:
-    known = progress.get(member)
-    if known is None:
-        progress[member] = make(True)
+def _add_learner(conf: Configuration, progress: dict[int, Progress], member: int, make_progress: MakeProgress) -> None:
+    existing = progress.get(member)
+    if existing is None:
+        progress[member] = make_progress(True)
         conf.learners.add(member)
         return
-    if known.is_learner:
+    if existing.is_learner:
         return
     _remove(conf, progress, member)
-    progress[member] = known
+    progress[member] = existing
     if member in conf.outgoing:
         conf.learners_next.add(member)
     else:
-        known.is_learner = True
+        existing.is_learner = True
         conf.learners.add(member)
 
 

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import IntEnum
 
-from kvorum.node.raft.core.messages import NO_LIMIT, NOBODY
+from kvorum.node.raft.core.messages import NO_LIMIT, NO_MEMBER
 
 
 class ReadOnly(IntEnum):
@@ -35,14 +35,14 @@ class RaftConfig:
     read_only: ReadOnly = ReadOnly.SAFE
     max_pending_reads: int = 4096  # further reads are dropped, and their senders retry
     quiet_commits: bool = False  # an append that only advances the commit index gets no response
-    applies_at_once: bool = False  # no storage messages for applying or for commit-only writes: see `node`
+    applies_inline: bool = False  # no storage messages for applying or for commit-only writes: see `node`
     disable_proposal_forwarding: bool = False
     disable_conf_change_validation: bool = False  # the application makes sure that one is applied before the next
     step_down_on_removal: bool = False
-    thrifty_reads: bool = False  # a ReadIndex round involves no more members than a quorum needs: see `reads`
+    quorum_only_reads: bool = False  # a ReadIndex round involves no more members than a quorum needs: see `reads`
 
     def __post_init__(self) -> None:
-        if not NOBODY < self.id < NO_LIMIT - 1:
+        if not NO_MEMBER < self.id < NO_LIMIT - 1:
             raise ValueError(f"a member cannot have id {self.id}")
         if self.heartbeat_ticks <= 0:
             raise ValueError("heartbeat tick must be greater than 0")

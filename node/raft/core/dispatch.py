@@ -7,7 +7,16 @@ from typing import Final
 
 from kvorum.node.raft.core import election, follower, leader
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import MESSAGE_NAMES, NOBODY, Entry, EntryType, Message, MessageType, Role, Snapshot
+from kvorum.node.raft.core.messages import (
+    MESSAGE_NAMES,
+    NO_MEMBER,
+    Entry,
+    EntryType,
+    Message,
+    MessageType,
+    Role,
+    Snapshot,
+)
 from kvorum.node.raft.core.state import Raft
 
 _FROM_LEADER: Final = frozenset({MessageType.APP, MessageType.HEARTBEAT, MessageType.SNAP})
@@ -19,7 +28,7 @@ def tick(raft: Raft) -> None:
         leader.tick(raft)
         return
     raft.election_elapsed += 1
-    if raft.election_elapsed >= raft.randomized_election_ticks and raft.promotable():
+    if raft.election_elapsed >= raft.randomized_election_ticks and raft.is_promotable():
         raft.election_elapsed = 0
         election.start(raft)
 
@@ -49,7 +58,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
             f"{raft.id:x} [term: {raft.term}] received a {name} message with higher term from "
             f"{message.sender:x} [term: {message.term}]"
         )
-        raft.become_follower(message.term, message.sender if type_ in _FROM_LEADER else NOBODY)
+        raft.become_follower(message.term, message.sender if type_ in _FROM_LEADER else NO_MEMBER)
         return True
     if type_ is MessageType.HEARTBEAT or type_ is MessageType.APP:
         if raft.config.check_quorum or raft.config.pre_vote:
@@ -57,7 +66,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
             raft.respond(MessageType.APP_RESP, message.sender, raft.term)
             return False
     elif type_ is MessageType.PRE_VOTE:
-        election.refuse(raft, message, MessageType.PRE_VOTE_RESP)
+        election.reject_vote(raft, message, MessageType.PRE_VOTE_RESP)
         return False
     elif type_ is MessageType.STORAGE_APPEND_RESP:
         if message.index:
@@ -67,7 +76,7 @@ def _step_term(raft: Raft, message: Message) -> bool:
                 f"[term: {message.term}]"
             )
         if message.snapshot is not None:
-            _applied_snapshot(raft, message.snapshot)
+            _on_snapshot_applied(raft, message.snapshot)
         return False
     raft.info(
         f"{raft.id:x} [term: {raft.term}] ignored a {name} message with lower term from {message.sender:x} "
@@ -76,27 +85,26 @@ def _step_term(raft: Raft, message: Message) -> bool:
     return False
 
 
-def _appended(raft: Raft, message: Message) -> None:
+def _on_storage_appended(raft: Raft, message: Message) -> None:
     """Marks the contents of a STORAGE_APPEND_RESP as stable."""
     if message.index:
         raft.raft_log.stable_to(message.index, message.log_term)
     if message.snapshot is not None:
-        _applied_snapshot(raft, message.snapshot)
+        _on_snapshot_applied(raft, message.snapshot)
 
 
-def _applied_entries(raft: Raft, message: Message) -> None:
-    applied(raft, message.entries, raft.raft_log.applying_size(message.entries))
+def _on_storage_applied(raft: Raft, message: Message) -> None:
+    on_applied(raft, message.entries, raft.raft_log.applying_size(message.entries))
 
 
-def applied(raft: Raft, entries: Sequence[Entry], size_bytes: int) -> None:
+def on_applied(raft: Raft, entries: Sequence[Entry], size_bytes: int) -> None:
     """The application has applied entries that counted as `size_bytes` when they were handed out."""
     if entries:
         _applied_to(raft, entries[-1][1], size_bytes)
         leader.reduce_uncommitted(raft, entries)
 
 
-def _applied_snapshot(raft: Raft, snapshot: Snapshot) -> None:
-    """The snapshot is installed."""
+def _on_snapshot_applied(raft: Raft, snapshot: Snapshot) -> None:
     raft.raft_log.unstable.stable_snapshot_to(snapshot.index)
     _applied_to(raft, snapshot.index, 0)
 
@@ -133,8 +141,8 @@ _STEP: Final[tuple[Callable[[Raft, Message], None], ...]] = (
 """By role."""
 
 _STEP_ANY_ROLE: Final[Mapping[MessageType, Callable[[Raft, Message], None]]] = {
-    MessageType.STORAGE_APPEND_RESP: _appended,
-    MessageType.STORAGE_APPLY_RESP: _applied_entries,
+    MessageType.STORAGE_APPEND_RESP: _on_storage_appended,
+    MessageType.STORAGE_APPLY_RESP: _on_storage_applied,
     MessageType.VOTE: election.step_vote,
     MessageType.PRE_VOTE: election.step_vote,
 }

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.node.raft.core import leader, replication
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import MESSAGE_NAMES, NOBODY, ROLE_NAMES, EntryType, Message, MessageType, Role
+from kvorum.node.raft.core.messages import MESSAGE_NAMES, NO_MEMBER, ROLE_NAMES, EntryType, Message, MessageType, Role
 from kvorum.node.raft.core.quorum import VoteResult
 from kvorum.node.raft.core.state import Raft
 
@@ -38,7 +38,7 @@ def start_transfer(raft: Raft) -> None:
 def _start(raft: Raft, campaign: Campaign) -> None:
     if raft.role is Role.LEADER:
         raft.debug(f"{raft.id:x} ignoring MsgHup because already leader")
-    elif not raft.promotable():
+    elif not raft.is_promotable():
         raft.warn(f"{raft.id:x} is unpromotable and can not campaign")
     elif _has_unapplied_change(raft):
         raft.warn(
@@ -69,7 +69,7 @@ def _campaign(raft: Raft, campaign: Campaign) -> None:
         raft.become_candidate()
         type_, response, term = MessageType.VOTE, MessageType.VOTE_RESP, raft.term
     context = TRANSFER if campaign is Campaign.TRANSFER else b""
-    last_term, last_index = raft.raft_log.last()
+    last_term, last_index = raft.raft_log.last_term_and_index()
     configuration = raft.tracker.configuration
     for voter in sorted(configuration.incoming | configuration.outgoing):
         if voter == raft.id:
@@ -88,13 +88,13 @@ def in_lease(raft: Raft, message: Message) -> bool:
     """Whether to ignore a vote request because the leader was active within the election timeout."""
     if (
         not raft.config.check_quorum
-        or raft.lead == NOBODY
+        or raft.lead == NO_MEMBER
         or raft.election_elapsed >= raft.config.election_ticks
         or message.context == TRANSFER
     ):
         return False
     raft.info(
-        f"{_judging(raft)} ignored {_request(message, 'from')} at term {raft.term}: lease is not expired "
+        f"{_describe_voter(raft)} ignored {_describe_request(message, 'from')} at term {raft.term}: lease is not expired "
         f"(remaining ticks: {raft.config.election_ticks - raft.election_elapsed})"
     )
     return True
@@ -107,13 +107,13 @@ def step_vote(raft: Raft, message: Message) -> None:
     response = MessageType.PRE_VOTE_RESP if pre_vote else MessageType.VOTE_RESP
     can_vote = (
         raft.vote == message.sender
-        or (raft.vote == NOBODY and raft.lead == NOBODY)
+        or (raft.vote == NO_MEMBER and raft.lead == NO_MEMBER)
         or (pre_vote and message.term > raft.term)
     )
     if not can_vote or not raft.raft_log.is_up_to_date(message.log_term, message.index):
-        refuse(raft, message, response)
+        reject_vote(raft, message, response)
         return
-    raft.info(f"{_judging(raft)} cast {_request(message, 'for')} at term {raft.term}")
+    raft.info(f"{_describe_voter(raft)} cast {_describe_request(message, 'for')} at term {raft.term}")
     # Echo the request's term: in a pre-vote it is ahead of ours, and the candidate drops lower terms.
     raft.respond(response, message.sender, message.term)
     if not pre_vote:
@@ -121,9 +121,9 @@ def step_vote(raft: Raft, message: Message) -> None:
         raft.vote = message.sender
 
 
-def refuse(raft: Raft, message: Message, response: MessageType) -> None:
+def reject_vote(raft: Raft, message: Message, response: MessageType) -> None:
     """Rejects a vote with our own term, so that a stale candidate learns of it."""
-    raft.info(f"{_judging(raft)} rejected {_request(message, 'from')} at term {raft.term}")
+    raft.info(f"{_describe_voter(raft)} rejected {_describe_request(message, 'from')} at term {raft.term}")
     rejection = Message(response, message.sender, raft.id, raft.term, reject=True)
     if raft.id not in raft.tracker.progress:
         # A removed member cannot lead. If its log is longer than that of a candidate which has not learned of the
@@ -133,12 +133,12 @@ def refuse(raft: Raft, message: Message, response: MessageType) -> None:
     raft.messages_after_append.append(rejection)
 
 
-def _judging(raft: Raft) -> str:
-    last_term, last_index = raft.raft_log.last()
+def _describe_voter(raft: Raft) -> str:
+    last_term, last_index = raft.raft_log.last_term_and_index()
     return f"{raft.id:x} [logterm: {last_term}, index: {last_index}, vote: {raft.vote:x}]"
 
 
-def _request(message: Message, preposition: str) -> str:
+def _describe_request(message: Message, preposition: str) -> str:
     return (
         f"{MESSAGE_NAMES[message.type]} {preposition} {message.sender:x} "
         f"[logterm: {message.log_term}, index: {message.index}]"
@@ -151,10 +151,10 @@ def step(raft: Raft, message: Message) -> None:
     match type_:
         case MessageType.VOTE_RESP | MessageType.PRE_VOTE_RESP:
             if message.reject and raft.raft_log.maybe_commit(message.log_term, message.commit):
-                raft.become_follower(raft.term, NOBODY)  # the configuration may change; see `refuse`
+                raft.become_follower(raft.term, NO_MEMBER)  # the configuration may change; see `reject_vote`
             # Late pre-vote responses can still arrive in the same term.
             elif (type_ is MessageType.PRE_VOTE_RESP) == (raft.role is Role.PRE_CANDIDATE):
-                _count(raft, message)
+                _count_vote(raft, message)
         case MessageType.PROP:
             raft.info(f"{raft.id:x} no leader at term {raft.term}; dropping proposal")
             raise ProposalDropped
@@ -167,18 +167,18 @@ def step(raft: Raft, message: Message) -> None:
             pass
 
 
-def _count(raft: Raft, message: Message) -> None:
+def _count_vote(raft: Raft, message: Message) -> None:
     name = MESSAGE_NAMES[message.type]
-    what = f"{name} rejection" if message.reject else name
-    raft.info(f"{raft.id:x} received {what} from {message.sender:x} at term {raft.term}")
+    label = f"{name} rejection" if message.reject else name
+    raft.info(f"{raft.id:x} received {label} from {message.sender:x} at term {raft.term}")
     raft.tracker.votes.setdefault(message.sender, not message.reject)
     granted, rejected, result = raft.tracker.tally()
     raft.info(f"{raft.id:x} has received {granted} {name} votes and {rejected} vote rejections")
     if result is VoteResult.LOST:
-        raft.become_follower(raft.term, NOBODY)
+        raft.become_follower(raft.term, NO_MEMBER)
     elif result is VoteResult.WON:
         if raft.role is Role.PRE_CANDIDATE:
             _campaign(raft, Campaign.ELECTION)
         else:
-            leader.begin(raft)
+            leader.assume_leadership(raft)
             replication.broadcast_append(raft)

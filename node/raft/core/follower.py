@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum.node.raft.core import election, membership
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import NOBODY, QUIET, Message, MessageType, ReadState, Role, Snapshot
+from kvorum.node.raft.core.messages import NO_MEMBER, QUIET, Message, MessageType, ReadState, Role, Snapshot
 from kvorum.node.raft.core.state import Raft
 
 
@@ -15,31 +15,31 @@ def step(raft: Raft, message: Message) -> None:
         raft.election_elapsed = 0
         raft.lead = message.sender
         if type_ is MessageType.APP:
-            _append(raft, message)
+            _handle_append(raft, message)
         elif type_ is MessageType.HEARTBEAT:
-            _heartbeat(raft, message)
+            _handle_heartbeat(raft, message)
         else:
-            _snapshot(raft, message)
+            _handle_snapshot(raft, message)
         return
     match type_:
         case MessageType.PROP:
-            if raft.lead == NOBODY:
+            if raft.lead == NO_MEMBER:
                 raft.info(f"{raft.id:x} no leader at term {raft.term}; dropping proposal")
                 raise ProposalDropped
             if raft.config.disable_proposal_forwarding:
                 raft.info(f"{raft.id:x} not forwarding to leader {raft.lead:x} at term {raft.term}; dropping proposal")
                 raise ProposalDropped
-            _pass_on(raft, message, 0)
+            _forward_to_leader(raft, message, 0)
         case MessageType.TRANSFER_LEADER:
-            if raft.lead == NOBODY:
+            if raft.lead == NO_MEMBER:
                 raft.info(f"{raft.id:x} no leader at term {raft.term}; dropping leader transfer msg")
                 return
-            _pass_on(raft, message, raft.term)
+            _forward_to_leader(raft, message, raft.term)
         case MessageType.READ_INDEX:
-            if raft.lead == NOBODY:
+            if raft.lead == NO_MEMBER:
                 raft.info(f"{raft.id:x} no leader at term {raft.term}; dropping index reading msg")
                 return
-            _pass_on(raft, message, 0)
+            _forward_to_leader(raft, message, 0)
         case MessageType.READ_INDEX_RESP:
             if len(message.entries) != 1:
                 raft.error(f"{raft.id:x} invalid format of MsgReadIndexResp, entries count: {len(message.entries)}")
@@ -55,11 +55,11 @@ def step(raft: Raft, message: Message) -> None:
             pass
 
 
-def _pass_on(raft: Raft, message: Message, term: int) -> None:
+def _forward_to_leader(raft: Raft, message: Message, term: int) -> None:
     raft.messages.append(Message(message.type, raft.lead, message.sender or raft.id, term, entries=message.entries))
 
 
-def _append(raft: Raft, message: Message) -> None:
+def _handle_append(raft: Raft, message: Message) -> None:
     log = raft.raft_log
     if message.index < log.committed:
         raft.respond(MessageType.APP_RESP, message.sender, raft.term, index=log.committed)
@@ -93,25 +93,25 @@ def _append(raft: Raft, message: Message) -> None:
     )
 
 
-def _heartbeat(raft: Raft, message: Message) -> None:
+def _handle_heartbeat(raft: Raft, message: Message) -> None:
     raft.raft_log.commit_to(message.commit)
     raft.messages.append(
         Message(MessageType.HEARTBEAT_RESP, message.sender, raft.id, raft.term, context=message.context)
     )
 
 
-def _snapshot(raft: Raft, message: Message) -> None:
+def _handle_snapshot(raft: Raft, message: Message) -> None:
     snapshot = message.snapshot
     if snapshot is None:
         raft.error(f"{raft.id:x} invalid format of MsgSnap from {message.sender:x}, no snapshot")
         return
     log = raft.raft_log
-    place = f"snapshot [index: {snapshot.index}, term: {snapshot.term}]"
+    description = f"snapshot [index: {snapshot.index}, term: {snapshot.term}]"
     if _restore(raft, snapshot):
-        raft.info(f"{raft.id:x} [commit: {log.committed}] restored {place}")
+        raft.info(f"{raft.id:x} [commit: {log.committed}] restored {description}")
         raft.respond(MessageType.APP_RESP, message.sender, raft.term, index=log.last_index())
     else:
-        raft.info(f"{raft.id:x} [commit: {log.committed}] ignored {place}")
+        raft.info(f"{raft.id:x} [commit: {log.committed}] ignored {description}")
         raft.respond(MessageType.APP_RESP, message.sender, raft.term, index=log.committed)
 
 
@@ -127,17 +127,19 @@ def _restore(raft: Raft, snapshot: Snapshot) -> bool:
             f"{raft.id:x} attempted to restore snapshot but it is not in the ConfState {state}; should never happen"
         )
         return False
-    place = f"snapshot [index: {snapshot.index}, term: {snapshot.term}]"
+    description = f"snapshot [index: {snapshot.index}, term: {snapshot.term}]"
     if log.term_of(snapshot.index) == snapshot.term:
-        last_term, last_index = log.last()
+        last_term, last_index = log.last_term_and_index()
         raft.info(
             f"{raft.id:x} [commit: {log.committed}, lastindex: {last_index}, lastterm: {last_term}] fast-forwarded "
-            f"commit to {place}"
+            f"commit to {description}"
         )
         log.commit_to(snapshot.index)
         return False
     log.restore(snapshot)
-    membership.switch_to(raft, raft.tracker.restored(state, log.last_index()))
-    last_term, last_index = log.last()
-    raft.info(f"{raft.id:x} [commit: {log.committed}, lastindex: {last_index}, lastterm: {last_term}] restored {place}")
+    membership.switch_to(raft, raft.tracker.membership_from(state, log.last_index()))
+    last_term, last_index = log.last_term_and_index()
+    raft.info(
+        f"{raft.id:x} [commit: {log.committed}, lastindex: {last_index}, lastterm: {last_term}] restored {description}"
+    )
     return True

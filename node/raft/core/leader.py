@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvorum.node.raft.core import membership, reads, replication
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import NOBODY, Entry, EntryType, Message, MessageType, payload_bytes
+from kvorum.node.raft.core.messages import NO_MEMBER, Entry, EntryType, Message, MessageType, payload_bytes
 from kvorum.node.raft.core.progress import Progress, ProgressState
 from kvorum.node.raft.core.state import Raft
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def begin(raft: Raft) -> None:
+def assume_leadership(raft: Raft) -> None:
     """Becomes leader after winning an election, and appends an empty entry."""
     raft.become_leader()
     accepted = append(raft, [(0, 0, EntryType.NORMAL, b"")])
@@ -30,17 +30,17 @@ def tick(raft: Raft) -> None:
         raft.election_elapsed = 0
         if raft.config.check_quorum and not _check_quorum(raft):
             return
-        raft.lead_transferee = NOBODY  # the transfer timed out
+        raft.lead_transferee = NO_MEMBER  # the transfer timed out
     if raft.heartbeat_elapsed >= raft.config.heartbeat_ticks:
         raft.heartbeat_elapsed = 0
         replication.broadcast_heartbeat(raft, raft.read_only.last_context())
 
 
 def _check_quorum(raft: Raft) -> bool:
-    active = raft.tracker.quorum_active()
+    active = raft.tracker.is_quorum_active()
     if not active:
         raft.warn(f"{raft.id:x} stepped down to follower since quorum is not active")
-        raft.become_follower(raft.term, NOBODY)
+        raft.become_follower(raft.term, NO_MEMBER)
     for member, progress in raft.tracker.progress.items():
         if member != raft.id:
             progress.recent_active = False
@@ -62,19 +62,19 @@ def step(raft: Raft, message: Message) -> None:
     elif type_ is MessageType.APP_RESP:
         progress.recent_active = True
         if message.reject:
-            _refused(raft, message, progress)
+            _on_append_rejected(raft, message, progress)
         else:
-            _acknowledged(raft, message, progress)
+            _on_append_accepted(raft, message, progress)
     elif type_ is MessageType.HEARTBEAT_RESP:
-        _heartbeat_answered(raft, message, progress)
+        _on_heartbeat_response(raft, message, progress)
     elif type_ is MessageType.TRANSFER_LEADER:
-        _transfer(raft, message.sender, progress)
+        _transfer_leadership(raft, message.sender, progress)
 
 
 def _propose(raft: Raft, message: Message) -> None:
     if not message.entries or raft.id not in raft.tracker.progress:  # or this leader was removed
         raise ProposalDropped
-    if raft.lead_transferee != NOBODY:
+    if raft.lead_transferee != NO_MEMBER:
         raft.debug(
             f"{raft.id:x} [term {raft.term}] transfer leadership to {raft.lead_transferee:x} is in progress; "
             "dropping proposal"
@@ -118,7 +118,7 @@ def reduce_uncommitted(raft: Raft, entries: Sequence[Entry]) -> None:
         raft.uncommitted_bytes = max(0, raft.uncommitted_bytes - payload_bytes(entries))
 
 
-def _refused(raft: Raft, message: Message, progress: Progress) -> None:
+def _on_append_rejected(raft: Raft, message: Message, progress: Progress) -> None:
     raft.debug(
         f"{raft.id:x} received MsgAppResp(rejected, hint: (index {message.reject_hint}, term {message.log_term})) "
         f"from {message.sender:x} for index {message.index}"
@@ -134,7 +134,7 @@ def _refused(raft: Raft, message: Message, progress: Progress) -> None:
         replication.send_append(raft, message.sender, if_empty=True)
 
 
-def _acknowledged(raft: Raft, message: Message, progress: Progress) -> None:
+def _on_append_accepted(raft: Raft, message: Message, progress: Progress) -> None:
     index = message.index
     # A probe that does not advance the match index still confirms it.
     if not progress.maybe_update(index) and not (progress.match == index and progress.state is ProgressState.PROBE):
@@ -167,29 +167,29 @@ def _acknowledged(raft: Raft, message: Message, progress: Progress) -> None:
         _send_timeout_now(raft, member)
 
 
-def _heartbeat_answered(raft: Raft, message: Message, progress: Progress) -> None:
+def _on_heartbeat_response(raft: Raft, message: Message, progress: Progress) -> None:
     progress.recent_active = True
     progress.paused = False
     if progress.match < raft.raft_log.last_index() or progress.state is ProgressState.PROBE:
         replication.send_append(raft, message.sender, if_empty=True)
     if message.context:
-        reads.acknowledged(raft, message)
+        reads.on_heartbeat_response(raft, message)
 
 
-def _transfer(raft: Raft, to: int, progress: Progress) -> None:
+def _transfer_leadership(raft: Raft, to: int, progress: Progress) -> None:
     if progress.is_learner:
         raft.debug(f"{raft.id:x} is learner. Ignored transferring leadership")
         return
-    before = raft.lead_transferee
-    if before != NOBODY:
-        if before == to:
+    previous_transferee = raft.lead_transferee
+    if previous_transferee != NO_MEMBER:
+        if previous_transferee == to:
             raft.info(
                 f"{raft.id:x} [term {raft.term}] transfer leadership to {to:x} is in progress, ignores request to "
                 f"same node {to:x}"
             )
             return
-        raft.lead_transferee = NOBODY
-        raft.info(f"{raft.id:x} [term {raft.term}] abort previous transferring leadership to {before:x}")
+        raft.lead_transferee = NO_MEMBER
+        raft.info(f"{raft.id:x} [term {raft.term}] abort previous transferring leadership to {previous_transferee:x}")
     if to == raft.id:
         raft.debug(f"{raft.id:x} is already leader. Ignored transferring leadership to self")
         return

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from kvorum.node.raft.core.messages import NO_LIMIT, Entry, LogLevel, Snapshot, encoded_size
-from kvorum.node.raft.core.storage import Storage, limited
+from kvorum.node.raft.core.storage import Storage, limit_size
 from kvorum.node.raft.core.unstable import Log, Unstable
 
 
@@ -59,8 +59,7 @@ class RaftLog:
             return unstable.term_of(index)
         return self._storage.term_of(index)
 
-    def last(self) -> tuple[int, int]:
-        """(term, index) of the last entry."""
+    def last_term_and_index(self) -> tuple[int, int]:
         index = self.last_index()
         term = self.term_of(index)
         assert term is not None, f"the term of the last entry, {index}, is not known"
@@ -68,18 +67,18 @@ class RaftLog:
 
     def is_up_to_date(self, term: int, index: int) -> bool:
         """Whether a log that ends in this entry is at least as up to date as ours (Raft paper, section 5.4.1)."""
-        return (term, index) >= self.last()
+        return (term, index) >= self.last_term_and_index()
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
         """Entries low, …, high - 1, which the log must hold: the first at least, then as many as fit in max_bytes."""
         unstable = self.unstable
         offset = unstable.offset
         if low >= offset:
-            return limited(unstable.entries[low - offset : high - offset], max_bytes)
+            return limit_size(unstable.entries[low - offset : high - offset], max_bytes)
         entries = self._storage.read(low, min(high, offset), max_bytes)
         if high <= offset or len(entries) < offset - low:
             return entries
-        return limited(entries + unstable.entries[: high - offset], max_bytes)
+        return limit_size(entries + unstable.entries[: high - offset], max_bytes)
 
     def append(self, entries: list[Entry]) -> None:
         """Appends entries, replacing any suffix from the first one's index, which must not be committed."""
@@ -103,17 +102,17 @@ class RaftLog:
 
     def _first_new(self, entries: list[Entry]) -> int:
         """The position of the first entry that the log lacks, or len(entries)."""
-        for place, (term, index, _, _) in enumerate(entries):
-            here = self.term_of(index)
-            if here == term:
+        for position, (term, index, _, _) in enumerate(entries):
+            local_term = self.term_of(index)
+            if local_term == term:
                 continue
-            if here is not None:
+            if local_term is not None:
                 self._log(
                     LogLevel.INFO,
-                    f"found conflict at index {index} [existing term: {here}, conflicting term: {term}]",
+                    f"found conflict at index {index} [existing term: {local_term}, conflicting term: {term}]",
                 )
                 assert index > self.committed, f"entry {index} conflicts with the committed one"
-            return place
+            return position
         return len(entries)
 
     def find_conflict(self, index: int, term: int) -> tuple[int, int]:
@@ -122,11 +121,11 @@ class RaftLog:
         Terms never decrease, so a log with `term` at `index` cannot match this one after that entry.
         """
         while index > 0:
-            here = self.term_of(index)
-            if here is None:
+            local_term = self.term_of(index)
+            if local_term is None:
                 return index, 0
-            if here <= term:
-                return index, here
+            if local_term <= term:
+                return index, local_term
             index -= 1
         return 0, 0
 
@@ -163,9 +162,9 @@ class RaftLog:
         last = self.appliable_index(allow_unstable=allow_unstable)
         if last <= self.applying or self._paused or self.unstable.snapshot is not None:
             return []
-        room = self._max_applying_bytes - self.applying_bytes
-        assert room > 0
-        return self.read(self.applying + 1, last + 1, room)
+        budget_bytes = self._max_applying_bytes - self.applying_bytes
+        assert budget_bytes > 0
+        return self.read(self.applying + 1, last + 1, budget_bytes)
 
     def accept_applying(self, index: int, size_bytes: int, *, allow_unstable: bool) -> None:
         """Entries up to `index`, of this size on the wire, were handed out to be applied."""
@@ -191,7 +190,7 @@ class RaftLog:
         self.applying_bytes = max(0, self.applying_bytes - size_bytes)
         self._paused = self.applying_bytes >= self._max_applying_bytes
 
-    def kept(self, index: int) -> None:
+    def advance_to_stable(self, index: int) -> None:
         """Entries up to `index` were appended to the stable log directly; they are committed and applied."""
         unstable = self.unstable
         assert not unstable.entries and unstable.snapshot is None

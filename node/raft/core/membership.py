@@ -6,14 +6,14 @@ from kvorum.node.raft.core import confchange, replication
 from kvorum.node.raft.core.change import ConfChange, decode_change
 from kvorum.node.raft.core.confchange import TrackedMembers
 from kvorum.node.raft.core.errors import ProposalDropped
-from kvorum.node.raft.core.messages import NOBODY, ConfState, Entry, EntryType, Role
+from kvorum.node.raft.core.messages import NO_MEMBER, ConfState, Entry, EntryType, Role
 from kvorum.node.raft.core.state import Raft
 
 
 def admit(raft: Raft, entries: list[Entry]) -> list[Entry]:
     """Replaces proposed changes that are not allowed now with empty entries. Raises ProposalDropped."""
     result = entries
-    for place, entry in enumerate(entries):
+    for position, entry in enumerate(entries):
         if entry[2] == EntryType.NORMAL:
             continue
         try:
@@ -21,23 +21,23 @@ def admit(raft: Raft, entries: list[Entry]) -> list[Entry]:
         except ValueError as error:
             raft.warn(f"{raft.id:x} cannot read a proposed conf change; dropping proposal: {error}")
             raise ProposalDropped from error
-        refusal = None if raft.config.disable_conf_change_validation else _refusal(raft, change)
-        if refusal is None:
-            raft.pending_conf_index = raft.raft_log.last_index() + place + 1
+        reason = None if raft.config.disable_conf_change_validation else _rejection_reason(raft, change)
+        if reason is None:
+            raft.pending_conf_index = raft.raft_log.last_index() + position + 1
             continue
         text = change.describe(single=entry[2] == EntryType.CONF_CHANGE)
-        raft.info(f"{raft.id:x} ignoring conf change {text} at config {raft.tracker.configuration}: {refusal}")
+        raft.info(f"{raft.id:x} ignoring conf change {text} at config {raft.tracker.configuration}: {reason}")
         if result is entries:
             result = list(entries)
-        result[place] = (0, 0, EntryType.NORMAL, b"")
+        result[position] = (0, 0, EntryType.NORMAL, b"")
     return result
 
 
-def _refusal(raft: Raft, change: ConfChange) -> str | None:
+def _rejection_reason(raft: Raft, change: ConfChange) -> str | None:
     applied = raft.raft_log.applied
     if raft.pending_conf_index > applied:
         return f"possible unapplied conf change at index {raft.pending_conf_index} (applied to {applied})"
-    joint = raft.tracker.configuration.joint
+    joint = raft.tracker.configuration.is_joint
     if joint and change.changes:
         return "must transition out of joint config first"
     if not joint and not change.changes:
@@ -49,10 +49,10 @@ def apply_change(raft: Raft, change: ConfChange) -> ConfState:
     """Applies a committed change and returns the new configuration. Raises ChangeRefused with nothing modified."""
     tracker = raft.tracker
     last_index = raft.raft_log.last_index()
-    after = confchange.change(
+    updated = confchange.change(
         tracker.membership(), change, lambda is_learner: tracker.new_progress(last_index, is_learner=is_learner)
     )
-    return switch_to(raft, after)
+    return switch_to(raft, updated)
 
 
 def switch_to(raft: Raft, membership: TrackedMembers) -> ConfState:
@@ -68,7 +68,7 @@ def switch_to(raft: Raft, membership: TrackedMembers) -> ConfState:
     progress = tracker.progress.get(raft.id)
     if progress is None or progress.is_learner:
         if raft.config.step_down_on_removal:
-            raft.become_follower(raft.term, NOBODY)
+            raft.become_follower(raft.term, NO_MEMBER)
         return state
     if replication.maybe_commit(raft):
         replication.broadcast_append(raft)
@@ -76,6 +76,6 @@ def switch_to(raft: Raft, membership: TrackedMembers) -> ConfState:
         for member in tracker.progress:
             if member != raft.id:
                 replication.send_append(raft, member, if_empty=False)
-    if raft.lead_transferee != NOBODY and not tracker.is_voter(raft.lead_transferee):
-        raft.lead_transferee = NOBODY
+    if raft.lead_transferee != NO_MEMBER and not tracker.is_voter(raft.lead_transferee):
+        raft.lead_transferee = NO_MEMBER
     return state

@@ -17,7 +17,7 @@ class HardState(NamedTuple):
     commit: int
 
 
-NOBODY: Final = 0
+NO_MEMBER: Final = 0
 """The id that no member has: no leader, no vote."""
 
 QUIET: Final = b"quiet"
@@ -48,7 +48,7 @@ class EntryType(IntEnum):
     NORMAL = 0
     CONF_CHANGE = 1  # exactly one change
     CONF_CHANGE_V2 = 2  # any number of changes; without data it leaves the joint configuration
-    FOUNDING = 3  # the bootstrap entry with the initial members; written by the shell, never the core
+    BOOTSTRAP = 3  # the bootstrap entry with the initial members; written by the shell, never the core
 
 
 class Role(IntEnum):
@@ -150,13 +150,13 @@ class Message:
     """
 
     type: MessageType
-    to: int = NOBODY
-    sender: int = NOBODY
+    to: int = NO_MEMBER
+    sender: int = NO_MEMBER
     term: int = 0
     log_term: int = 0
     index: int = 0
     commit: int = 0
-    vote: int = NOBODY
+    vote: int = NO_MEMBER
     entries: Sequence[Entry] = ()
     reject: bool = False
     reject_hint: int = 0

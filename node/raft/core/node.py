@@ -14,7 +14,7 @@ entries, hard state and snapshot are written (and synced, unless only the commit
 delivered once its entries are applied. So the leader syncs in parallel with its followers, and entries are applied only
 when they are durable locally.
 
-A caller that handles `committed` before the next Ready sets `applies_at_once` and then calls `applied`. It gets no
+A caller that handles `committed` before the next Ready sets `applies_inline` and then calls `applied`. It gets no
 APPLY_THREAD messages and no commit-only appends, and persists the commit index when it chooses.
 """
 
@@ -32,7 +32,7 @@ from kvorum.node.raft.core.messages import (
     APPEND_THREAD,
     APPLY_THREAD,
     MESSAGE_NAMES,
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     Entry,
     EntryType,
@@ -50,7 +50,7 @@ from kvorum.node.raft.core.storage import Storage
 from kvorum.node.raft.core.unstable import Log
 
 _THREADS: Final = (APPEND_THREAD, APPLY_THREAD)
-_ANSWERS: Final = frozenset(
+_RESPONSE_TYPES: Final = frozenset(
     {
         MessageType.APP_RESP,
         MessageType.VOTE_RESP,
@@ -100,7 +100,7 @@ class RaftStatus:
 class RawNode:
     """One Raft node. Not thread-safe."""
 
-    __slots__ = ("_allow_unstable", "_applies_at_once", "_async", "_hard_state", "_on_advance", "_raft", "_soft_state")
+    __slots__ = ("_allow_unstable", "_applies_inline", "_async", "_hard_state", "_on_advance", "_raft", "_soft_state")
 
     def __init__(
         self,
@@ -117,7 +117,7 @@ class RawNode:
         """
         self._raft = Raft(config, storage, hard_state, conf_state, random, log)
         self._async = config.async_storage_writes
-        self._applies_at_once = config.applies_at_once
+        self._applies_inline = config.applies_inline
         self._allow_unstable = not self._async
         self._soft_state = self._raft.soft_state()
         self._hard_state = self._raft.hard_state()
@@ -136,27 +136,27 @@ class RawNode:
 
         Raises ProposalDropped.
         """
-        entries: list[Entry] = [(0, 0, EntryType.NORMAL, each) for each in data]
+        entries: list[Entry] = [(0, 0, EntryType.NORMAL, payload) for payload in data]
         dispatch.step(self._raft, Message(MessageType.PROP, sender=self._raft.id, entries=entries))
 
-    def stamp_alone(self, data: Sequence[bytes]) -> list[Entry] | None:
+    def prepare_single_member(self, data: Sequence[bytes]) -> list[Entry] | None:
         """The single-member fast path: returns the entries for `data`, or None if `propose` must be used.
 
-        Changes no state. The caller persists the entries and calls `kept_alone` before any other method. Together they
-        take a tenth of the 45 us that `propose` and two Readys need.
+        Changes no state. The caller persists the entries and calls `commit_single_member` before any other method.
+        Together they take a tenth of the 45 us that `propose` and two Readys need.
         """
         raft = self._raft
         log = raft.raft_log
         last = log.last_index()
-        if raft.role is not Role.LEADER or not self.is_alone() or log.applied != last or self.has_ready():
+        if raft.role is not Role.LEADER or not self.is_single_member() or log.applied != last or self.has_ready():
             return None
-        return [(raft.term, last + 1 + place, EntryType.NORMAL, each) for place, each in enumerate(data)]
+        return [(raft.term, last + 1 + position, EntryType.NORMAL, payload) for position, payload in enumerate(data)]
 
-    def kept_alone(self, entries: Sequence[Entry]) -> None:
-        """Marks the durable entries from `stamp_alone` as committed and applied."""
+    def commit_single_member(self, entries: Sequence[Entry]) -> None:
+        """Marks the durable entries from `prepare_single_member` as committed and applied."""
         raft = self._raft
         index = entries[-1][1]
-        raft.raft_log.kept(index)
+        raft.raft_log.advance_to_stable(index)
         progress = raft.tracker.progress[raft.id]
         progress.match = index
         progress.next = index + 1
@@ -188,7 +188,7 @@ class RawNode:
         if type_ >= MessageType.STORAGE_APPEND:
             if message.sender not in _THREADS:
                 raise NotFromStorage
-        elif type_ in _ANSWERS and message.sender not in self._raft.tracker.progress:
+        elif type_ in _RESPONSE_TYPES and message.sender not in self._raft.tracker.progress:
             raise PeerNotFound
         elif not message.term and type_ not in _WITHOUT_TERM:
             self._raft.error(f"{self._raft.id:x} invalid format of {MESSAGE_NAMES[type_]}, no term")
@@ -206,15 +206,15 @@ class RawNode:
             return
         if raft.config.read_only is ReadOnly.LEASE_BASED:
             raft.error("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
-        elif raft.lead != NOBODY:
+        elif raft.lead != NO_MEMBER:
             raft.info(f"{raft.id:x} forgetting leader {raft.lead:x} at term {raft.term}")
-            raft.lead = NOBODY
+            raft.lead = NO_MEMBER
 
     def read_index(self, context: bytes) -> None:
         """Requests a read index. A ReadState with `context` follows unless it is lost. Never reuse a context."""
         raft = self._raft
         request: list[Entry] = [(0, 0, EntryType.NORMAL, context)]
-        if raft.config.thrifty_reads and raft.lead not in (NOBODY, raft.id):
+        if raft.config.quorum_only_reads and raft.lead not in (NO_MEMBER, raft.id):
             raft.messages.append(Message(MessageType.READ_INDEX, raft.lead, raft.id, 0, raft.term, entries=request))
         else:
             dispatch.step(raft, Message(MessageType.READ_INDEX, entries=request))
@@ -230,9 +230,8 @@ class RawNode:
             leader.report_snapshot(self._raft, member, failed=failed)
 
     def status(self) -> RaftStatus:
-        """This member's Raft status."""
         raft = self._raft
-        leads = raft.role is Role.LEADER
+        is_leader = raft.role is Role.LEADER
         return RaftStatus(
             raft.id,
             raft.term,
@@ -243,17 +242,15 @@ class RawNode:
             raft.role,
             raft.lead_transferee,
             raft.tracker.configuration.copy(),
-            {member: progress.copy() for member, progress in raft.tracker.progress.items()} if leads else {},
+            {member: progress.copy() for member, progress in raft.tracker.progress.items()} if is_leader else {},
         )
 
     @property
     def id(self) -> int:
-        """This member's ID."""
         return self._raft.id
 
     @property
     def term(self) -> int:
-        """The current term."""
         return self._raft.term
 
     @property
@@ -262,13 +259,11 @@ class RawNode:
         return self._raft.lead
 
     @property
-    def leads(self) -> bool:
-        """Whether this member leads."""
+    def is_leader(self) -> bool:
         return self._raft.role is Role.LEADER
 
     @property
     def commit(self) -> int:
-        """The commit index."""
         return self._raft.raft_log.committed
 
     @property
@@ -282,11 +277,11 @@ class RawNode:
         return self._raft.lead_transferee
 
     @property
-    def may_change(self) -> bool:
+    def can_change_membership(self) -> bool:
         """Whether the leader would accept a membership change now, rather than replace it with an empty entry."""
         raft = self._raft
         log = raft.raft_log
-        return log.applied >= raft.pending_conf_index and not raft.tracker.configuration.joint
+        return log.applied >= raft.pending_conf_index and not raft.tracker.configuration.is_joint
 
     @property
     def committed_in_term(self) -> bool:
@@ -297,7 +292,7 @@ class RawNode:
         """Whether this member is the only voter."""
         return self._raft.tracker.is_singleton(self._raft.id)
 
-    def is_alone(self) -> bool:
+    def is_single_member(self) -> bool:
         """Whether this member is the only voter and there are no learners."""
         return len(self._raft.tracker.progress) == 1 and self.is_singleton()
 
@@ -337,8 +332,8 @@ class RawNode:
         if unstable.entries or unstable.snapshot is not None:
             entries = unstable.next_entries()
             snapshot = unstable.next_snapshot()
-            stable = self._stable(snapshot)
-            unstable.accept()
+            stable = self._append_response(snapshot)
+            unstable.accept_in_progress()
         messages, raft.messages = raft.messages, []
         responses, raft.messages_after_append = raft.messages_after_append, []
         read_states, raft.read_states = raft.read_states, []
@@ -348,13 +343,13 @@ class RawNode:
             soft_state = self._soft_state = raft.soft_state()
         hard_state: HardState | None = None
         must_sync = bool(entries)
-        before = self._hard_state
-        if before != (raft.term, raft.vote, log.committed):
+        previous = self._hard_state
+        if previous != (raft.term, raft.vote, log.committed):
             hard_state = self._hard_state = HardState(raft.term, raft.vote, log.committed)
-            must_sync = must_sync or before[0] != raft.term or before[1] != raft.vote
+            must_sync = must_sync or previous[0] != raft.term or previous[1] != raft.vote
 
         if self._async:
-            if must_sync or snapshot is not None or responses or (hard_state is not None and not self._applies_at_once):
+            if must_sync or snapshot is not None or responses or (hard_state is not None and not self._applies_inline):
                 term, vote, commit = hard_state or (0, 0, 0)
                 if stable is not None:
                     # Last: the acknowledgements before it are handled faster while the entries are in memory.
@@ -372,14 +367,14 @@ class RawNode:
                         responses=responses,
                     )
                 )
-            if committed and not self._applies_at_once:
+            if committed and not self._applies_inline:
                 messages.append(
                     Message(
                         MessageType.STORAGE_APPLY,
                         APPLY_THREAD,
                         raft.id,
                         entries=committed,
-                        responses=[self._applied(committed)],
+                        responses=[self._apply_response(committed)],
                     )
                 )
         else:
@@ -388,16 +383,16 @@ class RawNode:
             if stable is not None:
                 self._on_advance.append(stable)
             if committed:
-                self._on_advance.append(self._applied(committed))
+                self._on_advance.append(self._apply_response(committed))
         if committed:
-            size = 0 if self._applies_at_once and self._async else log.applying_size(committed)
+            size = 0 if self._applies_inline and self._async else log.applying_size(committed)
             log.accept_applying(committed[-1][1], size, allow_unstable=self._allow_unstable)
         return Ready(soft_state, hard_state, read_states, entries, snapshot, committed, messages, must_sync)
 
     def applied(self, committed: Sequence[Entry]) -> None:
-        """Marks the last Ready's committed entries as applied. Only with `applies_at_once`."""
-        assert self._applies_at_once and self._async
-        dispatch.applied(self._raft, committed, 0)
+        """Marks the last Ready's committed entries as applied. Only with `applies_inline`."""
+        assert self._applies_inline and self._async
+        dispatch.on_applied(self._raft, committed, 0)
 
     def advance(self) -> None:
         """The last Ready is done: everything in it is on disk, applied and sent. Not with asynchronous writes."""
@@ -406,7 +401,7 @@ class RawNode:
         for message in steps:
             dispatch.step(self._raft, message)
 
-    def _stable(self, snapshot: Snapshot | None) -> Message | None:
+    def _append_response(self, snapshot: Snapshot | None) -> Message | None:
         """The storage response for when everything up to this Ready is durable; None if nothing would change.
 
         It names the end of the log and the current term, not the last entry written. If the term changes during a
@@ -429,5 +424,5 @@ class RawNode:
             snapshot=snapshot,
         )
 
-    def _applied(self, entries: Sequence[Entry]) -> Message:
+    def _apply_response(self, entries: Sequence[Entry]) -> Message:
         return Message(MessageType.STORAGE_APPLY_RESP, self._raft.id, APPLY_THREAD, entries=entries)

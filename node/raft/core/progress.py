@@ -34,13 +34,13 @@ class Inflights:
     def __len__(self) -> int:
         return len(self._messages)
 
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether no further message may be sent."""
         return len(self._messages) >= self.max_messages or self.bytes >= self.max_bytes
 
     def add(self, index: int, size_bytes: int) -> None:
         """An append whose last entry is `index` was sent."""
-        assert not self.full(), "an append was sent beyond the limit"
+        assert not self.is_full(), "an append was sent beyond the limit"
         self._messages.append((index, size_bytes))
         self.bytes += size_bytes
 
@@ -130,7 +130,7 @@ class Progress:
             if count:
                 self.next += count
                 inflights.add(self.next - 1, size_bytes)
-            self.paused = inflights.full()
+            self.paused = inflights.is_full()
         else:
             assert self.state is ProgressState.PROBE, "an append was sent beside a snapshot"
             if count:
@@ -180,6 +180,6 @@ class Progress:
             text += " inactive"
         if len(self.inflights):
             text += f" inflight={len(self.inflights)}"
-            if self.inflights.full():
+            if self.inflights.is_full():
                 text += "[full]"
         return text

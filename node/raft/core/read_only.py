@@ -45,13 +45,13 @@ class ReadOnlyQueue:
 
     def advance(self, context: bytes) -> list[PendingRead]:
         """Removes and returns this confirmed read and all earlier ones."""
-        done: list[PendingRead] = []
+        confirmed: list[PendingRead] = []
         if context in self._reads:
-            for first in list(self._reads):
-                done.append(self._reads.pop(first))
-                if first == context:
+            for oldest in list(self._reads):
+                confirmed.append(self._reads.pop(oldest))
+                if oldest == context:
                     break
-        return done
+        return confirmed
 
     def last_context(self) -> bytes:
         """The newest read's context; empty when none waits."""

@@ -1,7 +1,7 @@
 """The ReadIndex protocol for linearizable reads in the Raft core (thesis, section 6.4).
 
 The leader's commit index is safe for a read if each member of a quorum was still in the leader's term at some moment
-after the read began: no later leader can have been elected before the read. `thrifty_reads` gets that evidence with
+after the read began: no later leader can have been elected before the read. `quorum_only_reads` gets that evidence with
 fewer messages, and uses no clock:
 
 - A follower's request carries the term that the follower had after its read began. If the follower and the leader are a
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from kvorum.node.raft.core import replication
 from kvorum.node.raft.core.config import ReadOnly
-from kvorum.node.raft.core.messages import NOBODY, Message, MessageType, ReadState
+from kvorum.node.raft.core.messages import NO_MEMBER, Message, MessageType, ReadState
 from kvorum.node.raft.core.quorum import VoteResult
 from kvorum.node.raft.core.state import Raft
 
@@ -23,7 +23,7 @@ def step_read(raft: Raft, message: Message) -> None:
     if len(message.entries) != 1:
         raft.error(f"{raft.id:x} invalid format of MsgReadIndex, entries count: {len(message.entries)}")
     elif raft.committed_in_term():
-        _confirm(raft, message)
+        _confirm_read(raft, message)
     elif len(raft.pending_reads) < raft.config.max_pending_reads:
         raft.pending_reads.append(message)
     else:
@@ -35,18 +35,18 @@ def release_pending(raft: Raft) -> None:
     if raft.pending_reads and raft.committed_in_term():
         pending, raft.pending_reads = raft.pending_reads, []
         for message in pending:
-            _confirm(raft, message)
+            _confirm_read(raft, message)
 
 
-def acknowledged(raft: Raft, message: Message) -> None:
+def on_heartbeat_response(raft: Raft, message: Message) -> None:
     """Handles a heartbeat response that carries a read's context."""
     context = message.context
     acks = raft.read_only.acknowledge(message.sender, context)
     if raft.tracker.vote_result(acks) is VoteResult.WON:
-        if raft.config.thrifty_reads:
+        if raft.config.quorum_only_reads:
             raft.read_only.last_quorum = acks
         for read in raft.read_only.advance(context):
-            _answer(raft, read.request, read.index)
+            _respond(raft, read.request, read.index)
 
 
 def on_unreachable(raft: Raft, member: int) -> None:
@@ -65,11 +65,11 @@ def _is_confirmed_by_requester(raft: Raft, request: Message) -> bool:
     )
 
 
-def _confirm(raft: Raft, message: Message) -> None:
+def _confirm_read(raft: Raft, message: Message) -> None:
     # During a transfer, another member can be elected within this leader's lease.
-    leased = raft.config.read_only is ReadOnly.LEASE_BASED and raft.lead_transferee == NOBODY
+    leased = raft.config.read_only is ReadOnly.LEASE_BASED and raft.lead_transferee == NO_MEMBER
     if leased or _is_confirmed_by_requester(raft, message) or raft.tracker.is_singleton(raft.id):
-        _answer(raft, message, raft.raft_log.committed)
+        _respond(raft, message, raft.raft_log.committed)
         return
     reads = raft.read_only
     if len(reads) >= raft.config.max_pending_reads:
@@ -80,8 +80,8 @@ def _confirm(raft: Raft, message: Message) -> None:
     replication.broadcast_heartbeat(raft, context, reads.last_quorum)
 
 
-def _answer(raft: Raft, request: Message, index: int) -> None:
-    if request.sender == NOBODY or request.sender == raft.id:
+def _respond(raft: Raft, request: Message, index: int) -> None:
+    if request.sender == NO_MEMBER or request.sender == raft.id:
         raft.read_states.append(ReadState(index, request.entries[0][3]))
     else:
         raft.messages.append(

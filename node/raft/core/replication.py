@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvorum.node.raft.core.messages import NOBODY, QUIET, Entry, Message, MessageType, payload_bytes
+from kvorum.node.raft.core.messages import NO_MEMBER, QUIET, Entry, Message, MessageType, payload_bytes
 from kvorum.node.raft.core.progress import Progress, ProgressState
 from kvorum.node.raft.core.state import Raft
 
@@ -26,12 +26,12 @@ def send_append(raft: Raft, to: int, *, if_empty: bool, for_commit: bool = False
     # With a full window, each heartbeat response still triggers an empty append. Otherwise replication would stall if
     # all appends in flight were lost.
     last = log.last_index()
-    if previous < last and (progress.state is not ProgressState.REPLICATE or not progress.inflights.full()):
+    if previous < last and (progress.state is not ProgressState.REPLICATE or not progress.inflights.is_full()):
         entries = log.read(previous + 1, last + 1, raft.config.max_message_bytes)
     if not entries and not if_empty:
         return False
     committed = log.committed
-    message = Message(MessageType.APP, to, raft.id, raft.term, previous_term, previous, committed, NOBODY, entries)
+    message = Message(MessageType.APP, to, raft.id, raft.term, previous_term, previous, committed, NO_MEMBER, entries)
     if for_commit and not entries and raft.config.quiet_commits and progress.state is ProgressState.REPLICATE:
         message.context = QUIET
     raft.messages.append(message)

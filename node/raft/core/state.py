@@ -13,7 +13,7 @@ from random import Random
 from kvorum.node.raft.core.config import RaftConfig
 from kvorum.node.raft.core.log import RaftLog
 from kvorum.node.raft.core.messages import (
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     HardState,
     LogLevel,
@@ -72,10 +72,10 @@ class Raft:
         self.raft_log = RaftLog(storage, config.max_applying_bytes or config.max_message_bytes, log)
         self.tracker = Tracker(config.max_inflight_messages, config.max_inflight_bytes)
         self.term = 0
-        self.vote = NOBODY
+        self.vote = NO_MEMBER
         self.role = Role.FOLLOWER
-        self.lead = NOBODY
-        self.lead_transferee = NOBODY
+        self.lead = NO_MEMBER
+        self.lead_transferee = NO_MEMBER
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         self.randomized_election_ticks = 0
@@ -87,8 +87,8 @@ class Raft:
         self.messages_after_append: list[Message] = []
         self.read_states: list[ReadState] = []
 
-        last_term, last_index = self.raft_log.last()
-        self.tracker.switch_to(self.tracker.restored(conf_state, last_index))
+        last_term, last_index = self.raft_log.last_term_and_index()
+        self.tracker.switch_to(self.tracker.membership_from(conf_state, last_index))
         self.info(f"{self.id:x} switched to configuration {self.tracker.configuration}")
         if hard_state != HardState(0, 0, 0):
             committed = self.raft_log.committed
@@ -100,7 +100,7 @@ class Raft:
             self.vote = hard_state.vote
         if config.applied:
             self.raft_log.applied_to(config.applied, 0)
-        self.become_follower(self.term, NOBODY)
+        self.become_follower(self.term, NO_MEMBER)
         conf = self.tracker.configuration
         peers = ",".join([f"{voter:x}" for voter in sorted(conf.incoming | conf.outgoing)])
         self.info(
@@ -109,15 +109,12 @@ class Raft:
         )
 
     def debug(self, text: str) -> None:
-        """Logs a protocol detail."""
         self.log(LogLevel.DEBUG, text)
 
     def info(self, text: str) -> None:
-        """Logs an event for the operator."""
         self.log(LogLevel.INFO, text)
 
     def warn(self, text: str) -> None:
-        """Logs a warning."""
         self.log(LogLevel.WARN, text)
 
     def error(self, text: str) -> None:
@@ -125,14 +122,12 @@ class Raft:
         self.log(LogLevel.ERROR, text)
 
     def soft_state(self) -> SoftState:
-        """The volatile state."""
         return SoftState(self.lead, self.role)
 
     def hard_state(self) -> HardState:
-        """The persistent state."""
         return HardState(self.term, self.vote, self.raft_log.committed)
 
-    def promotable(self) -> bool:
+    def is_promotable(self) -> bool:
         """Whether this member may campaign: it votes, and no snapshot waits to be installed."""
         progress = self.tracker.progress.get(self.id)
         return progress is not None and not progress.is_learner and self.raft_log.unstable.snapshot is None
@@ -145,9 +140,9 @@ class Raft:
         """Resets the state for a new term or role."""
         if self.term != term:
             self.term = term
-            self.vote = NOBODY
-        self.lead = NOBODY
-        self.lead_transferee = NOBODY
+            self.vote = NO_MEMBER
+        self.lead = NO_MEMBER
+        self.lead_transferee = NO_MEMBER
         self.election_elapsed = 0
         self.heartbeat_elapsed = 0
         ticks = self.config.election_ticks
@@ -177,7 +172,7 @@ class Raft:
         """Starts a pre-vote, which changes neither term nor vote."""
         assert self.role is not Role.LEADER
         self.tracker.votes = {}
-        self.lead = NOBODY
+        self.lead = NO_MEMBER
         self.role = Role.PRE_CANDIDATE
         self.info(f"{self.id:x} became pre-candidate at term {self.term}")
 

@@ -42,7 +42,7 @@ class Storage(Protocol):
         ...
 
 
-def limited(entries: list[Entry], max_bytes: int) -> list[Entry]:
+def limit_size(entries: list[Entry], max_bytes: int) -> list[Entry]:
     """As many entries from the front as fit in max_bytes, at least one."""
     if max_bytes >= NO_LIMIT or len(entries) == 1:
         return entries
@@ -66,16 +66,13 @@ class MemoryStorage:
 
     @property
     def first_index(self) -> int:
-        """See `Storage`."""
         return self._boundary[0] + 1
 
     @property
     def last_index(self) -> int:
-        """See `Storage`."""
         return self._boundary[0] + len(self._entries)
 
     def term_of(self, index: int) -> int | None:
-        """See `Storage`."""
         boundary, term = self._boundary
         if index == boundary:
             return term
@@ -84,13 +81,11 @@ class MemoryStorage:
         return None
 
     def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
-        """See `Storage`."""
         begin = self._boundary[0] + 1
         assert begin <= low < high <= begin + len(self._entries)
-        return limited(self._entries[low - begin : high - begin], max_bytes)
+        return limit_size(self._entries[low - begin : high - begin], max_bytes)
 
     def snapshot(self) -> Snapshot | None:
-        """See `Storage`."""
         if self.offered is not None:
             return self.offered
         return self.installed if self.installed.index else None

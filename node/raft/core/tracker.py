@@ -24,7 +24,6 @@ class Tracker:
         return TrackedMembers(self.configuration, self.progress)
 
     def switch_to(self, membership: TrackedMembers) -> None:
-        """Switches to a new configuration."""
         self.configuration = membership.configuration
         self.progress = {member: membership.progress[member] for member in sorted(membership.progress)}
 
@@ -33,7 +32,7 @@ class Tracker:
         inflights = Inflights(self.max_inflight_messages, self.max_inflight_bytes)
         return Progress(0, max(last_index, 1), inflights, is_learner=is_learner, recent_active=True)
 
-    def restored(self, state: ConfState, last_index: int) -> TrackedMembers:
+    def membership_from(self, state: ConfState, last_index: int) -> TrackedMembers:
         """The membership that a snapshot names."""
         return confchange.restore(state, lambda is_learner: self.new_progress(last_index, is_learner=is_learner))
 
@@ -82,7 +81,7 @@ class Tracker:
                 rejected += not vote
         return granted, rejected, self.vote_result(self.votes)
 
-    def quorum_active(self) -> bool:
+    def is_quorum_active(self) -> bool:
         """Whether a quorum has responded since the last check."""
         active = {member: pr.recent_active for member, pr in self.progress.items() if not pr.is_learner}
         return self.vote_result(active) is VoteResult.WON

@@ -33,9 +33,9 @@ class Unstable:
 
     def term_of(self, index: int) -> int | None:
         """The term of an entry here, or of the snapshot."""
-        place = index - self.offset
-        if place >= 0:
-            return self.entries[place][0] if place < len(self.entries) else None
+        position = index - self.offset
+        if position >= 0:
+            return self.entries[position][0] if position < len(self.entries) else None
         snapshot = self.snapshot
         return snapshot.term if snapshot is not None and snapshot.index == index else None
 
@@ -51,22 +51,22 @@ class Unstable:
         """The snapshot, if it is still to be handed out."""
         return None if self.snapshot_in_progress else self.snapshot
 
-    def accept(self) -> None:
+    def accept_in_progress(self) -> None:
         """Marks everything as being written."""
         self.offset_in_progress = self.offset + len(self.entries)
         self.snapshot_in_progress = self.snapshot is not None
 
     def stable_to(self, index: int, term: int) -> None:
         """Marks the log stable up to (`index`, `term`). No write in flight may overwrite that prefix."""
-        here = self.term_of(index)
-        if here is None:
+        local_term = self.term_of(index)
+        if local_term is None:
             self._log(LogLevel.INFO, f"entry at index {index} missing from unstable log; ignoring")
         elif index < self.offset:
             self._log(LogLevel.INFO, f"entry at index {index} matched unstable snapshot; ignoring")
-        elif here != term:
+        elif local_term != term:
             self._log(
                 LogLevel.INFO,
-                f"entry at (index,term)=({index},{term}) mismatched with entry at ({index},{here}) in unstable log; "
+                f"entry at (index,term)=({index},{term}) mismatched with entry at ({index},{local_term}) in unstable log; "
                 "ignoring",
             )
         else:
@@ -90,16 +90,16 @@ class Unstable:
     def append(self, entries: list[Entry]) -> None:
         """Add entries, replacing what is here from the first one's index on."""
         first = entries[0][1]
-        place = first - self.offset
-        assert place <= len(self.entries), f"entry {first} behind {self.offset + len(self.entries)}"
-        if place == len(self.entries):
+        position = first - self.offset
+        assert position <= len(self.entries), f"entry {first} behind {self.offset + len(self.entries)}"
+        if position == len(self.entries):
             self.entries += entries
-        elif place <= 0:
+        elif position <= 0:
             self._log(LogLevel.INFO, f"replace the unstable entries from index {first}")
             self.entries = list(entries)
             self.offset = self.offset_in_progress = first
         else:
             self._log(LogLevel.INFO, f"truncate the unstable entries before index {first}")
-            del self.entries[place:]
+            del self.entries[position:]
             self.entries += entries
             self.offset_in_progress = min(self.offset_in_progress, first)

@@ -37,8 +37,8 @@ _WITH_SNAPSHOT: Final = 2
 _TYPES: Final = tuple(MessageType)[: MessageType.PRE_VOTE_RESP + 1]
 """The network message types; later ones are local storage messages."""
 
-_TOP_ENTRY_TYPE: Final = max(EntryType)
-_PLAUSIBLE: Final = 1 << 62
+_MAX_ENTRY_TYPE: Final = max(EntryType)
+_TERM_INDEX_LIMIT: Final = 1 << 62
 """No real term or index gets this large; such values would overflow arithmetic and WAL records."""
 
 MESSAGE_BYTES: Final = _MESSAGE.size
@@ -93,9 +93,9 @@ def decode(data: bytes) -> list[Message]:
     end = len(data)
     if not end:
         raise ValueError("empty message batch")
-    at = 0
-    while at < end:
-        body = at + MESSAGE_BYTES
+    offset = 0
+    while offset < end:
+        body = offset + MESSAGE_BYTES
         if body > end:
             raise ValueError("truncated message")
         (
@@ -111,25 +111,25 @@ def decode(data: bytes) -> list[Message]:
             commit,
             vote,
             reject_hint,
-        ) = _MESSAGE.unpack_from(data, at)
+        ) = _MESSAGE.unpack_from(data, offset)
         if type_ >= len(_TYPES):
             raise ValueError(f"invalid message type {type_}")
         if flags > (_REJECT | _WITH_SNAPSHOT):
             raise ValueError(f"invalid message flags {flags:#x}")
-        if (term | log_term | index | commit | reject_hint) >= _PLAUSIBLE:
+        if (term | log_term | index | commit | reject_hint) >= _TERM_INDEX_LIMIT:
             raise ValueError("invalid message term or index")
-        at = body + context_bytes
-        if at > end:
+        offset = body + context_bytes
+        if offset > end:
             raise ValueError("truncated context")
-        context = data[body:at]
+        context = data[body:offset]
         snapshot = None
         if flags & _WITH_SNAPSHOT:
-            snapshot, at = _decode_snapshot(data, at)
+            snapshot, offset = _decode_snapshot(data, offset)
         entries: Sequence[Entry] = ()
         if entry_count:
-            entries, at = _decode_entries(data, at, entry_count)
+            entries, offset = _decode_entries(data, offset, entry_count)
             if type_ == MessageType.APP and (
-                entries[0][1] != index + 1 or (entry_count > 1 and not _ascending(entries))
+                entries[0][1] != index + 1 or (entry_count > 1 and not _are_consecutive(entries))
             ):
                 raise ValueError(f"entries do not follow entry {index}")
         messages.append(
@@ -152,32 +152,32 @@ def decode(data: bytes) -> list[Message]:
     return messages
 
 
-def _decode_entries(data: bytes, at: int, count: int) -> tuple[list[Entry], int]:
-    body = at + count * ENTRY_BYTES
+def _decode_entries(data: bytes, offset: int, count: int) -> tuple[list[Entry], int]:
+    body = offset + count * ENTRY_BYTES
     if body > len(data):
         raise ValueError("truncated entries")
     entries: list[Entry] = []
     append = entries.append
     start = body
-    for term, index, size, type_ in _ENTRY.iter_unpack(data[at:body]):
+    for term, index, size, type_ in _ENTRY.iter_unpack(data[offset:body]):
         stop = start + size
         append((term, index, type_, data[start:stop]))
         start = stop
-        if type_ > _TOP_ENTRY_TYPE or term >= _PLAUSIBLE or index >= _PLAUSIBLE:
+        if type_ > _MAX_ENTRY_TYPE or term >= _TERM_INDEX_LIMIT or index >= _TERM_INDEX_LIMIT:
             raise ValueError(f"invalid entry of type {type_}, term {term} and index {index}")
     if start > len(data):
         raise ValueError("truncated entries")
     return entries, start
 
 
-def _ascending(entries: Sequence[Entry]) -> bool:
+def _are_consecutive(entries: Sequence[Entry]) -> bool:
     """Whether indexes are consecutive and terms never decrease."""
-    before_term, before, _, _ = entries[0]
+    previous_term, expected_index, _, _ = entries[0]
     for term, index, _, _ in entries[1:]:
-        before += 1
-        if index != before or term < before_term:
+        expected_index += 1
+        if index != expected_index or term < previous_term:
             return False
-        before_term = term
+        previous_term = term
     return True
 
 
@@ -191,12 +191,12 @@ def _encode_snapshot(snapshot: Snapshot, parts: list[bytes]) -> None:
     parts.append(snapshot.data)
 
 
-def _decode_snapshot(data: bytes, at: int) -> tuple[Snapshot, int]:
-    body = at + _SNAPSHOT.size
+def _decode_snapshot(data: bytes, offset: int) -> tuple[Snapshot, int]:
+    body = offset + _SNAPSHOT.size
     if body > len(data):
         raise ValueError("truncated snapshot")
-    index, term, data_bytes, *sizes, auto_leave = _SNAPSHOT.unpack_from(data, at)
-    if auto_leave > 1 or index >= _PLAUSIBLE or term >= _PLAUSIBLE:
+    index, term, data_bytes, *sizes, auto_leave = _SNAPSHOT.unpack_from(data, offset)
+    if auto_leave > 1 or index >= _TERM_INDEX_LIMIT or term >= _TERM_INDEX_LIMIT:
         raise ValueError("invalid snapshot term or index")
     count = sum(sizes)
     start = body + 8 * count

@@ -21,95 +21,94 @@ _NOT_DECIDED: Final = "not_decided"
 
 HASH_REQUEST_MAX_BYTES: Final = 1024
 
-AskHash = Callable[[int, Callable[[PeerHash | Status], None], int], None]
+RequestHash = Callable[[int, Callable[[PeerHash | Status], None], int], None]
 """Requests this member's hash at a revision (0: current) of a keyspace (0: the default one) and calls back once."""
 
 
 class PeerRoutes:
-    """The handler of /version, /members and, with `ask_hash`, the hash endpoints. Other paths return 404."""
+    """The handler of /version, /members and, with `request_hash`, the hash endpoints. Other paths return 404."""
 
     def __init__(
         self,
         cluster_id: int,
         members: Callable[[], Sequence[Member]],
         cluster_version: Callable[[], str],
-        ask_hash: AskHash | None = None,
+        request_hash: RequestHash | None = None,
         store_format: Callable[[], int] = lambda: 0,
     ) -> None:
         """`members` gives all members of the cluster as known here, `cluster_version` MAJOR.MINOR.PATCH, or "" when it
         is not known yet."""
-        self._cluster = (
+        self._cluster_headers = (
             (CLUSTER_ID_HEADER.encode(), b"%x" % cluster_id),
             (MAKE_HEADER.encode(), __version__.encode()),
         )
         self._members = members
         self._store_format = store_format
         self._cluster_version = cluster_version
-        self._pages = {"/version": self._version, "/members": self._members_page}
-        if ask_hash is not None:
-            self._ask_hash = ask_hash
-            self._pages["/members/hashkv"] = self._hash_page
-            self._pages[KEYSPACE_HASH_PATH] = self._keyspace_hash_page
+        self._handlers = {"/version": self._serve_version, "/members": self._serve_members}
+        if request_hash is not None:
+            self._request_hash = request_hash
+            self._handlers["/members/hashkv"] = self._serve_hash
+            self._handlers[KEYSPACE_HASH_PATH] = self._serve_keyspace_hash
 
     def handle(self, exchange: Exchange) -> None:
-        """Serves one request."""
         request = Request(exchange)
-        cleaned = redirect(request.method, exchange.target)
-        page = self._pages.get(request.path)
-        if cleaned is not None:
-            request.respond(*cleaned)
-        elif page is None:
+        redirection = redirect(request.method, exchange.target)
+        handler = self._handlers.get(request.path)
+        if redirection is not None:
+            request.respond(*redirection)
+        elif handler is None:
             request.not_found()
         elif request.only("GET"):
-            page(request)
+            handler(request)
 
-    def _version(self, request: Request) -> None:
-        request.respond(200, (JSON,), version_page(self._cluster_version()))
+    def _serve_version(self, request: Request) -> None:
+        request.respond(200, (JSON,), version_body(self._cluster_version()))
 
-    def _members_page(self, request: Request) -> None:
-        body = orjson.dumps([as_json(member) for member in self._members()], option=orjson.OPT_APPEND_NEWLINE)
-        headers = (JSON, *self._cluster)
+    def _serve_members(self, request: Request) -> None:
+        body = orjson.dumps([member_to_json(member) for member in self._members()], option=orjson.OPT_APPEND_NEWLINE)
+        headers = (JSON, *self._cluster_headers)
         required = " ".join(sorted(required_by(self._store_format()))).encode()
         request.respond(200, (*headers, (REQUIRES_HEADER.encode(), required)) if required else headers, body)
 
-    def _keyspace_hash_page(self, request: Request) -> None:
+    def _serve_keyspace_hash(self, request: Request) -> None:
         keyspace_id = request.query.get("id", [""])[0]
         if re.fullmatch("[1-9a-f][0-9a-f]{0,15}", keyspace_id):
-            self._hash_page(request, int(keyspace_id, 16))
+            self._serve_hash(request, int(keyspace_id, 16))
         else:
             request.text(400, "id must be a keyspace ID\n")
 
-    def _hash_page(self, request: Request, keyspace_id: int = 0) -> None:
+    def _serve_hash(self, request: Request, keyspace_id: int = 0) -> None:
         """Serves this member's hash at the requested revision (H13)."""
         cluster_id = request.header(CLUSTER_ID_HEADER.lower().encode())
-        if cluster_id and cluster_id.encode() != self._cluster[0][1]:
+        if cluster_id and cluster_id.encode() != self._cluster_headers[0][1]:
             request.text(412, f"{Finding.OTHER_CLUSTER}\n")
             return
-        question = bytearray()
+        body = bytearray()
 
         def on_chunk(chunk: bytes) -> None:
-            question.extend(chunk[: HASH_REQUEST_MAX_BYTES + 1 - len(question)])
+            body.extend(chunk[: HASH_REQUEST_MAX_BYTES + 1 - len(body)])
 
         def on_end() -> None:
             try:
-                if len(question) > HASH_REQUEST_MAX_BYTES:
+                if len(body) > HASH_REQUEST_MAX_BYTES:
                     raise ValueError("too long")
-                revision = read_hash_request(question)
+                revision = read_hash_request(body)
             except ValueError:
                 request.text(400, "error unmarshalling request\n")
             else:
-                self._ask_hash(revision, on_hash, keyspace_id)
+                self._request_hash(revision, on_hash, keyspace_id)
 
-        def on_hash(answer: PeerHash | Status) -> None:
-            if isinstance(answer, PeerHash):
-                request.respond(200, (JSON, self._cluster[0]), pack_answer(answer))
+        def on_hash(result: PeerHash | Status) -> None:
+            if isinstance(result, PeerHash):
+                request.respond(200, (JSON, self._cluster_headers[0]), pack_answer(result))
             else:
-                request.text(400, f"{pack_refusal(answer)}\n")
+                request.text(400, f"{pack_refusal(result)}\n")
 
         request.exchange.stream_body(on_chunk, on_end)
 
 
-def version_page(cluster_version: str) -> bytes:
+def version_body(cluster_version: str) -> bytes:
     """The body of /version; `cluster_version` is "" if not yet known."""
     versions = {
         "etcdserver": API_VERSION,
@@ -119,13 +118,13 @@ def version_page(cluster_version: str) -> bytes:
     return orjson.dumps(versions)
 
 
-def as_json(member: Member) -> dict[str, Any]:
+def member_to_json(member: Member) -> dict[str, Any]:
     """A member as JSON, with a numeric ID. Empty fields are omitted, except the ID and peer URLs."""
-    shown: dict[str, Any] = {"id": member.ID, "peerURLs": list(member.peerURLs)}
+    fields: dict[str, Any] = {"id": member.ID, "peerURLs": list(member.peerURLs)}
     if member.isLearner:
-        shown["isLearner"] = True
+        fields["isLearner"] = True
     if member.name:
-        shown["name"] = member.name
+        fields["name"] = member.name
     if member.clientURLs:
-        shown["clientURLs"] = list(member.clientURLs)
-    return shown
+        fields["clientURLs"] = list(member.clientURLs)
+    return fields

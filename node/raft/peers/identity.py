@@ -26,7 +26,7 @@ URL_MAX_BYTES: Final = 1024
 _HEXADECIMAL: Final = re.compile("[0-9a-f]{1,16}")
 
 
-class StreamRefused(Exception):
+class StreamRejected(Exception):
     """A peer stream is rejected with this gRPC status."""
 
     def __init__(self, code: Code, text: str) -> None:
@@ -52,62 +52,66 @@ class PeerIdentity:
             VERSION: self.version,
         }
 
-    def sender(self, metadata: Metadata, removed: Collection[int]) -> int:
+    def validate_sender(self, metadata: Metadata, removed: Collection[int]) -> int:
         """Validates an incoming stream's metadata and returns the sender's ID. Raises StreamRefused.
 
         Checks go from general to specific, so only a member of this cluster that addresses this member can learn of its
         removal.
         """
-        version = _text(metadata, VERSION)
-        cluster, sender, to = _id(metadata, CLUSTER), _id(metadata, FROM), _id(metadata, TO)
+        version = _required_text(metadata, VERSION)
+        cluster, validate_sender, to = (
+            _required_id(metadata, CLUSTER),
+            _required_id(metadata, FROM),
+            _required_id(metadata, TO),
+        )
         if version.partition(".")[0] != self.version.partition(".")[0]:
-            text = f"member {self.member_id:x} uses API version {self.version}, not {_shown(version)}"
+            text = f"member {self.member_id:x} uses API version {self.version}, not {_sanitize(version)}"
         elif cluster != self.cluster_id:
             text = f"member {self.member_id:x} belongs to cluster {self.cluster_id:x}, not cluster {cluster:x}"
         elif to != self.member_id:
             text = f"this is member {self.member_id:x}, not member {to:x}"
-        elif sender == self.member_id:
+        elif validate_sender == self.member_id:
             text = f"member {self.member_id:x} connected to itself"
-        elif sender in removed:
+        elif validate_sender in removed:
             text = REMOVED
         else:
-            return sender
-        raise StreamRefused(Code.FAILED_PRECONDITION, text)
+            return validate_sender
+        raise StreamRejected(Code.FAILED_PRECONDITION, text)
 
 
-def urls_text(urls: Iterable[str]) -> str:
+def format_urls(urls: Iterable[str]) -> str:
     """Formats peer URLs for `URLS`, limited to those that the receiver accepts."""
-    told = [url for url in urls if url.isascii() and "," not in url and len(url) <= URL_MAX_BYTES]
-    return ",".join(told[:URLS_MAX])
+    accepted = [url for url in urls if url.isascii() and "," not in url and len(url) <= URL_MAX_BYTES]
+    return ",".join(accepted[:URLS_MAX])
 
 
-def urls_of(metadata: Metadata) -> tuple[str, ...]:
+def sender_urls(metadata: Metadata) -> tuple[str, ...]:
     """The sender's peer URLs; empty if absent. Raises StreamRefused."""
     if URLS not in metadata:
         return ()
     try:
-        urls = tuple(str(url) for url in parse_urls(_text(metadata, URLS)))
+        urls = tuple(str(url) for url in parse_urls(_required_text(metadata, URLS)))
     except ValueError as error:
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"{URLS}: {ascii(str(error))[:100]}") from None
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"{URLS}: {ascii(str(error))[:100]}") from None
     if len(urls) > URLS_MAX:
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"{URLS} has more than {URLS_MAX} URLs")
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"{URLS} has more than {URLS_MAX} URLs")
     return urls
 
 
-def _text(metadata: Metadata, name: str) -> str:
+def _required_text(metadata: Metadata, name: str) -> str:
     values = metadata.get(name, ())
     if len(values) != 1 or not isinstance(values[0], str):
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"a peer stream must have exactly one {name}")
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"a peer stream must have exactly one {name}")
     return values[0]
 
 
-def _id(metadata: Metadata, name: str) -> int:
-    text = _text(metadata, name)
+def _required_id(metadata: Metadata, name: str) -> int:
+    text = _required_text(metadata, name)
     if _HEXADECIMAL.fullmatch(text) is None or not int(text, 16):
-        raise StreamRefused(Code.INVALID_ARGUMENT, f"{name} must be a hexadecimal ID")
+        raise StreamRejected(Code.INVALID_ARGUMENT, f"{name} must be a hexadecimal ID")
     return int(text, 16)
 
 
-def _shown(text: str) -> str:
+def _sanitize(text: str) -> str:
     """Sanitizes a peer's text for an error message."""
     return ascii(text[:40])

@@ -11,7 +11,7 @@ from kvorum.node.identity import REMOVED
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.peers.channel import MESSAGE_BYTES, UNSENT_BYTES
 from kvorum.node.raft.peers.codec import decode
-from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused, urls_of
+from kvorum.node.raft.peers.identity import PeerIdentity, StreamRejected, sender_urls
 from kvorum.node.raft.peers.peer import CLOCK, ENTRIES, FORWARD, MESSAGES, PROBE
 from kvorum.telemetry.log import Level
 from kvorum.wire.connection import ProtocolViolation
@@ -26,7 +26,7 @@ MAX_UNKNOWN_PEERS: Final = 16
 """Limit on unknown members with open streams; further ones get RESOURCE_EXHAUSTED. A member added while this one was
 down may now be the leader, and can replicate its own addition only if it gets responses."""
 
-_PASSED_ON: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX))
+_FORWARDED_TYPES: Final = frozenset((MessageType.PROP, MessageType.READ_INDEX))
 """Messages that followers forward unchanged, so their sender is the original requester."""
 
 COUNTS_MAX: Final = 64
@@ -51,13 +51,13 @@ PEER_SERVER_LIMITS: Final = ServerLimits(
 """The gRPC server limits of peer listeners."""
 
 
-class Receivers(Protocol):
+class IncomingContext(Protocol):
     """The transport callbacks that the server side needs."""
 
     identity: PeerIdentity
     removed: Collection[int]
 
-    def knows(self, member: int) -> bool:
+    def is_known(self, member: int) -> bool:
         """Whether this is a known cluster member."""
 
     def on_stream(self, member: int) -> None:
@@ -66,7 +66,7 @@ class Receivers(Protocol):
     def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
         """An unknown member with these peer URLs has opened a stream."""
 
-    def on_gone(self, member: int) -> None:
+    def on_last_stream_closed(self, member: int) -> None:
         """A member's last stream has closed."""
 
     def on_messages(self, sender: int, messages: list[Message]) -> None:
@@ -75,11 +75,11 @@ class Receivers(Protocol):
     def on_forward(self, sender: int, payload: bytes) -> None:
         """See TransportHandlers."""
 
-    def say(self, level: Level, member: int, text: str, **fields: object) -> None:
+    def log_limited(self, level: Level, member: int, text: str, **fields: object) -> None:
         """See PeerContext."""
 
 
-class Counts:
+class ReceiveCounters:
     """Receive counters for one peer."""
 
     __slots__ = ("bytes", "failures")
@@ -89,18 +89,18 @@ class Counts:
         self.failures = 0
 
 
-class Incoming:
+class IncomingStreams:
     """The open incoming peer streams. A new stream replaces its predecessor."""
 
-    def __init__(self, receivers: Receivers) -> None:
-        self.receivers = receivers
-        self.counts: dict[int, Counts] = {}
+    def __init__(self, context: IncomingContext) -> None:
+        self.context = context
+        self.counts: dict[int, ReceiveCounters] = {}
         self._streams: dict[tuple[int, str], Receiver] = {}
 
     @property
     def unary(self) -> dict[str, UnaryHandler]:
         """The unary methods served."""
-        return {PROBE: _probed}
+        return {PROBE: _handle_probe}
 
     @property
     def streams(self) -> dict[str, StreamOpen]:
@@ -111,53 +111,53 @@ class Incoming:
             FORWARD: lambda stream, head: self._open(stream, head, ForwardReceiver),
         }
 
-    def end_all(self) -> None:
+    def close_all(self) -> None:
         """Closes all streams at shutdown."""
         for receiver in list(self._streams.values()):
             receiver.end(Code.UNAVAILABLE, "the member is shutting down")
 
-    def expel(self, removed: Collection[int]) -> None:
+    def close_removed(self, removed: Collection[int]) -> None:
         """Closes the streams of removed members with an error that reports their removal."""
         for sender, path in list(self._streams):
             if sender in removed:
                 self._streams[sender, path].end(Code.FAILED_PRECONDITION, REMOVED)
 
-    def forget(self, receiver: Receiver) -> None:
+    def unregister(self, receiver: Receiver) -> None:
         key = (receiver.sender, receiver.stream.head.path)
         if self._streams.get(key) is receiver:
             del self._streams[key]
             if not any(sender == receiver.sender for sender, _ in self._streams):
-                self.receivers.on_gone(receiver.sender)
+                self.context.on_last_stream_closed(receiver.sender)
 
-    def _open(self, stream: ServerStream, head: Head, kind: type[Receiver]) -> StreamHandler | None:
-        receivers = self.receivers
+    def _open(self, stream: ServerStream, head: Head, receiver_type: type[Receiver]) -> StreamHandler | None:
+        context = self.context
         try:
-            sender = receivers.identity.sender(head.metadata, receivers.removed)
-            known = receivers.knows(sender)
-            urls = urls_of(head.metadata)
+            sender = context.identity.validate_sender(head.metadata, context.removed)
+            known = context.is_known(sender)
+            urls = sender_urls(head.metadata)
             if not known:
-                strangers = {member for member, _ in self._streams if not receivers.knows(member)}
-                if sender not in strangers and len(strangers) >= MAX_UNKNOWN_PEERS:
-                    raise StreamRefused(Code.RESOURCE_EXHAUSTED, "too many unknown members")
-        except StreamRefused as refused:
+                unknown_peers = {member for member, _ in self._streams if not context.is_known(member)}
+                if sender not in unknown_peers and len(unknown_peers) >= MAX_UNKNOWN_PEERS:
+                    raise StreamRejected(Code.RESOURCE_EXHAUSTED, "too many unknown members")
+        except StreamRejected as rejection:
             peer = stream.connection.peer
-            receivers.say(Level.WARN, 0, "rejected a peer stream", address=peer, error=refused.text)
-            stream.end(refused.code, refused.text)
+            context.log_limited(Level.WARN, 0, "rejected a peer stream", address=peer, error=rejection.text)
+            stream.end(rejection.code, rejection.text)
             return None
-        before = self._streams.get((sender, head.path))
-        if before is not None:
-            before.end(Code.ABORTED, "the member has opened another stream")
+        previous = self._streams.get((sender, head.path))
+        if previous is not None:
+            previous.end(Code.ABORTED, "the member has opened another stream")
         counts = self.counts.get(sender)
         if counts is None:
             if len(self.counts) >= COUNTS_MAX:
-                self.counts = {member: counts for member, counts in self.counts.items() if receivers.knows(member)}
-            counts = self.counts[sender] = Counts()
-        receiver = self._streams[sender, head.path] = kind(self, stream, sender, counts)
+                self.counts = {member: counts for member, counts in self.counts.items() if context.is_known(member)}
+            counts = self.counts[sender] = ReceiveCounters()
+        receiver = self._streams[sender, head.path] = receiver_type(self, stream, sender, counts)
         stream.send(b"")
         if known:
-            receivers.on_stream(sender)
+            context.on_stream(sender)
         else:
-            receivers.on_unknown_peer(sender, urls)
+            context.on_unknown_peer(sender, urls)
         return receiver
 
 
@@ -166,7 +166,7 @@ class Receiver:
 
     __slots__ = ("_counts", "_incoming", "sender", "stream")
 
-    def __init__(self, incoming: Incoming, stream: ServerStream, sender: int, counts: Counts) -> None:
+    def __init__(self, incoming: IncomingStreams, stream: ServerStream, sender: int, counts: ReceiveCounters) -> None:
         self._incoming = incoming
         self._counts = counts
         self.stream = stream
@@ -179,22 +179,24 @@ class Receiver:
         self.end(Code.OK, "")
 
     def on_cancel(self, reason: CancelReason) -> None:
-        self._incoming.forget(self)
+        self._incoming.unregister(self)
 
     def on_writable(self) -> None:
         """Nothing waits for this."""
 
     def end(self, code: int, text: str) -> None:
         """Closes the stream."""
-        self._incoming.forget(self)
+        self._incoming.unregister(self)
         self.stream.end(code, text)
 
-    def _garbage(self, text: str) -> ProtocolViolation:
+    def _malformed_error(self, text: str) -> ProtocolViolation:
         """The error that closes the connection after a malformed message."""
         self._counts.failures += 1
-        receivers = self._incoming.receivers
+        context = self._incoming.context
         peer = self.stream.connection.peer
-        receivers.say(Level.WARN, self.sender, "received a malformed message from a peer", address=peer, error=text)
+        context.log_limited(
+            Level.WARN, self.sender, "received a malformed message from a peer", address=peer, error=text
+        )
         return ProtocolViolation(ErrorCode.PROTOCOL_ERROR, text)
 
 
@@ -205,19 +207,19 @@ class MessagesReceiver(Receiver):
 
     def on_message(self, message: bytes) -> None:
         sender = self.sender
-        receivers = self._incoming.receivers
-        me = receivers.identity.member_id
+        context = self._incoming.context
+        own_id = context.identity.member_id
         try:
             messages = decode(message)
-            for one in messages:
-                if (one.sender != sender and one.type not in _PASSED_ON) or one.to != me:
-                    raise ValueError(f"a message from {one.sender:x} to {one.to:x} on a stream from {sender:x}")
-                if one.type is MessageType.SNAP:
+            for decoded in messages:
+                if (decoded.sender != sender and decoded.type not in _FORWARDED_TYPES) or decoded.to != own_id:
+                    raise ValueError(f"a message from {decoded.sender:x} to {decoded.to:x} on a stream from {sender:x}")
+                if decoded.type is MessageType.SNAP:
                     raise ValueError("unexpected snapshot on the message stream")
         except ValueError as error:
-            raise self._garbage(str(error)) from None
+            raise self._malformed_error(str(error)) from None
         self._counts.bytes += len(message)
-        receivers.on_messages(sender, messages)
+        context.on_messages(sender, messages)
 
 
 class ForwardReceiver(Receiver):
@@ -227,8 +229,8 @@ class ForwardReceiver(Receiver):
 
     def on_message(self, message: bytes) -> None:
         self._counts.bytes += len(message)
-        self._incoming.receivers.on_forward(self.sender, message)
+        self._incoming.context.on_forward(self.sender, message)
 
 
-def _probed(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
+def _handle_probe(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
     connection.reply(stream_id, CLOCK.pack(time.time_ns()))

@@ -47,12 +47,12 @@ MESSAGES_QUEUE_BYTES: Final = 256 * KIB
 FORWARD_QUEUE_BYTES: Final = 4 * MIB
 """Queue limit for forwarded payloads. Further ones are dropped, and their senders retry."""
 
-FIRST_PAUSE_S: Final = 0.05
-LONGEST_PAUSE_S: Final = 1.0
+MIN_BACKOFF_S: Final = 0.05
+MAX_BACKOFF_S: Final = 1.0
 """Reconnect backoff after all URLs have failed: doubles each time, with 20% jitter. There is no delay right after a
 disconnect, or when the peer opens a stream to us."""
 
-STEADY_S: Final = 1.0
+STABLE_CONNECTION_S: Final = 1.0
 """A connection shorter than this counts as a failed attempt."""
 
 PROBE_TIMEOUT_S: Final = 3.0
@@ -77,19 +77,19 @@ class PeerContext(Protocol):
     def dial(self, url: str) -> Channel:
         """A channel to a peer URL; raises ValueError, OSError and ssl.SSLError."""
 
-    def leave(self, channel: Channel) -> None:
+    def close_channel(self, channel: Channel) -> None:
         """Closes the channel in the background."""
 
-    def unreachable(self, member: int) -> None:
+    def report_unreachable(self, member: int) -> None:
         """Messages to the member were dropped or may be lost."""
 
-    def told_removed(self, member: int) -> None:
+    def on_reported_removed(self, member: int) -> None:
         """The peer reports that this member was removed from the cluster."""
 
-    def say(self, level: Level, member: int, text: str, **fields: object) -> None:
+    def log_limited(self, level: Level, member: int, text: str, **fields: object) -> None:
         """Logs a message, rate-limited per member and text."""
 
-    def changed(self, member: int) -> None:
+    def reset_log_limit(self, member: int) -> None:
         """Resets the log rate limit after the member has connected or disconnected."""
 
 
@@ -102,7 +102,7 @@ class PeerState(Enum):
     CLOSED = "closed"
 
 
-class _Call:
+class _StreamHandler:
     """The handler of one outgoing stream."""
 
     __slots__ = ("peer", "stream")
@@ -114,7 +114,7 @@ class _Call:
     def on_message(self, message: bytes) -> None:
         """The peer has accepted the stream."""
         if self.peer is not None:
-            self.peer.on_welcome(self, message)
+            self.peer.on_stream_accepted(self, message)
 
     def on_end(self, code: int, text: str, trailers: Metadata) -> None:
         if self.peer is not None:
@@ -127,7 +127,7 @@ class _Call:
 class Peer:
     """The outgoing connection to one peer."""
 
-    def __init__(self, member: int, urls: Sequence[str], around: PeerContext) -> None:
+    def __init__(self, member: int, urls: Sequence[str], context: PeerContext) -> None:
         self.member = member
         self.urls = tuple(urls)
         self.state = PeerState.WAITING
@@ -135,16 +135,16 @@ class Peer:
         self.sent_bytes = 0
         self.failures = 0
         """Messages dropped."""
-        self.losses = 0
+        self.disconnects = 0
         """Connections lost."""
         self.round_trips: Histogram = histogram("etcd_network_peer_round_trip_time_seconds")
-        self._around = around
-        self._position = 0
-        self._tried = 0
+        self._context = context
+        self._url_index = 0
+        self._failed_attempts = 0
         """Failed attempts since the last stable connection."""
         self._timer: asyncio.TimerHandle | None = None
         self._channel: Channel | None = None
-        self._calls: list[_Call] = []
+        self._calls: list[_StreamHandler] = []
         self._messages: ClientStream | None = None
         self._entries: ClientStream | None = None
         self._forwards: ClientStream | None = None
@@ -161,23 +161,23 @@ class Peer:
         self._timer = None
         if not self.urls:
             return
-        around = self._around
-        url = self.urls[self._position % len(self.urls)]
+        context = self._context
+        url = self.urls[self._url_index % len(self.urls)]
         try:
-            channel = self._channel = around.dial(url)
+            channel = self._channel = context.dial(url)
         except (ValueError, OSError, ssl.SSLError) as error:
             self.on_lost(Code.UNAVAILABLE, str(error))
             return
         self.state = PeerState.CONNECTING
         self._attempted_at = time.monotonic()
-        metadata = around.metadata(self.member)
+        metadata = context.metadata(self.member)
         for path in (MESSAGES, ENTRIES, FORWARD):
-            call = _Call(self)
+            call = _StreamHandler(self)
             call.stream = channel.open(path, call, metadata)
             self._calls.append(call)
         self._unaccepted = len(self._calls)
 
-    def hint(self) -> None:
+    def reconnect_now(self) -> None:
         """The peer has just connected to us, so it is up."""
         if self.state is PeerState.WAITING and self._timer is not None:
             self._timer.cancel()
@@ -188,11 +188,11 @@ class Peer:
         urls = tuple(urls)
         if urls == self.urls:
             return
-        current = self.urls[self._position % len(self.urls)] if self.urls else None
+        current = self.urls[self._url_index % len(self.urls)] if self.urls else None
         self.urls = urls
-        self._position = urls.index(current) if current in urls else 0
+        self._url_index = urls.index(current) if current in urls else 0
         if current not in urls and self.state is not PeerState.CLOSED:
-            self._part()
+            self._disconnect()
             self.state = PeerState.WAITING
             if self._timer is not None:
                 self._timer.cancel()
@@ -200,13 +200,13 @@ class Peer:
 
     def close(self) -> None:
         """Disconnects permanently."""
-        self._part()
+        self._disconnect()
         self.state = PeerState.CLOSED
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def on_welcome(self, call: _Call, message: bytes) -> None:
+    def on_stream_accepted(self, call: _StreamHandler, message: bytes) -> None:
         """The peer has accepted a stream; this is the only message it sends."""
         self._unaccepted -= 1
         if message or self._unaccepted < 0:
@@ -215,46 +215,46 @@ class Peer:
             self._messages, self._entries, self._forwards = (call.stream for call in self._calls)
             self.state = PeerState.CONNECTED
             self.connected_since = time.monotonic()
-            url = self.urls[self._position % len(self.urls)]
-            self._around.changed(self.member)
-            self._around.say(Level.INFO, self.member, "connected to a peer", url=url)
+            url = self.urls[self._url_index % len(self.urls)]
+            self._context.reset_log_limit(self.member)
+            self._context.log_limited(Level.INFO, self.member, "connected to a peer", url=url)
 
     def on_lost(self, code: int, text: str) -> None:
         """A stream closed: drops the connection and reconnects, to another URL if this one failed."""
-        around = self._around
-        url = self.urls[self._position % len(self.urls)]
+        context = self._context
+        url = self.urls[self._url_index % len(self.urls)]
         since = self.connected_since
-        steady = since is not None and time.monotonic() - since >= STEADY_S
-        self._part()
+        was_stable = since is not None and time.monotonic() - since >= STABLE_CONNECTION_S
+        self._disconnect()
         if since is not None:
-            around.changed(self.member)
-        refused = code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
-        if refused:
-            around.say(Level.WARN, self.member, "a peer rejected this member", url=url, error=text)
+            context.reset_log_limit(self.member)
+        is_rejected = code in (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED)
+        if is_rejected:
+            context.log_limited(Level.WARN, self.member, "a peer rejected this member", url=url, error=text)
         elif since is not None:
-            around.say(Level.WARN, self.member, "lost the connection to a peer", url=url, error=text)
+            context.log_limited(Level.WARN, self.member, "lost the connection to a peer", url=url, error=text)
         else:
-            around.say(Level.WARN, self.member, "cannot connect to a peer", url=url, error=text)
+            context.log_limited(Level.WARN, self.member, "cannot connect to a peer", url=url, error=text)
         self.state = PeerState.WAITING
-        if steady:
-            self._tried = 0
-            pause_s = 0.0
+        if was_stable:
+            self._failed_attempts = 0
+            backoff_s = 0.0
         else:
-            self._tried += 1
-            self._position = (self._position + 1) % len(self.urls)
-            rounds, within = divmod(self._tried, len(self.urls))
-            if within:
-                pause_s = 0.0
-            elif refused:
-                pause_s = LONGEST_PAUSE_S
+            self._failed_attempts += 1
+            self._url_index = (self._url_index + 1) % len(self.urls)
+            rounds, url_offset = divmod(self._failed_attempts, len(self.urls))
+            if url_offset:
+                backoff_s = 0.0
+            elif is_rejected:
+                backoff_s = MAX_BACKOFF_S
             else:
-                pause_s = min(FIRST_PAUSE_S * 2 ** min(rounds - 1, 10), LONGEST_PAUSE_S)
+                backoff_s = min(MIN_BACKOFF_S * 2 ** min(rounds - 1, 10), MAX_BACKOFF_S)
         # Never from within a callback of the channel that was lost, also when there is no pause.
-        self._timer = around.loop.call_later(pause_s * random.uniform(0.8, 1.2), self.connect)
+        self._timer = context.loop.call_later(backoff_s * random.uniform(0.8, 1.2), self.connect)
         if code == Code.FAILED_PRECONDITION and text == REMOVED:
-            around.told_removed(self.member)
+            context.on_reported_removed(self.member)
 
-    def _part(self) -> None:
+    def _disconnect(self) -> None:
         """Drops the connection in any state."""
         for call in self._calls:
             call.peer = None
@@ -263,11 +263,11 @@ class Peer:
         self._probed_at = None
         channel, self._channel = self._channel, None
         if channel is not None:
-            self._around.leave(channel)
+            self._context.close_channel(channel)
         if self.connected_since is not None:
             self.connected_since = None
-            self.losses += 1
-            self._around.unreachable(self.member)
+            self.disconnects += 1
+            self._context.report_unreachable(self.member)
 
     # sending
 
@@ -330,7 +330,7 @@ class Peer:
         parts = encode(messages)
         size = sum(map(len, parts))
         if size > MESSAGE_BYTES:
-            self._around.say(Level.ERROR, self.member, "a message is too large to be sent", size_bytes=size)
+            self._context.log_limited(Level.ERROR, self.member, "a message is too large to be sent", size_bytes=size)
             self._drop(len(messages), None)
             return
         stream.send_framed(b"".join([pack_prefix(0, size), *parts]))
@@ -340,11 +340,11 @@ class Peer:
         self.failures += count
         if stream is not None:
             self._log_slow(stream)
-        self._around.unreachable(self.member)
+        self._context.report_unreachable(self.member)
 
     def _log_slow(self, stream: ClientStream) -> None:
         queued = stream.queued_bytes
-        self._around.say(Level.WARN, self.member, "a peer is not reading its messages", queued_bytes=queued)
+        self._context.log_limited(Level.WARN, self.member, "a peer is not reading its messages", queued_bytes=queued)
 
     # probing
 
@@ -365,7 +365,7 @@ class Peer:
             return
         self._probed_at = now
 
-        def done(code: int, text: str, reply: bytes) -> None:
+        def on_response(code: int, text: str, reply: bytes) -> None:
             if self._channel is not channel or self._probed_at is None:
                 return
             round_trip_s = time.monotonic() - self._probed_at
@@ -373,7 +373,7 @@ class Peer:
             if code or len(reply) != CLOCK.size:
                 return  # the streams report a lost connection
             self.round_trips.observe(round_trip_s)
-            (theirs_ns,) = CLOCK.unpack(reply)
-            on_clock(self, theirs_ns / 1e9 - time.time() + round_trip_s / 2, round_trip_s)
+            (peer_time_ns,) = CLOCK.unpack(reply)
+            on_clock(self, peer_time_ns / 1e9 - time.time() + round_trip_s / 2, round_trip_s)
 
-        channel.call(PROBE, b"", done)
+        channel.call(PROBE, b"", on_response)

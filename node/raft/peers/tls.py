@@ -20,7 +20,7 @@ Resolve = Callable[[str], Awaitable[Sequence[str]]]
 """The addresses of a host, or the names of an address; () when there are none."""
 
 
-async def address_refusal(certificate: Certificate, address: str, resolve: Resolve, names_of: Resolve) -> str | None:
+async def address_mismatch(certificate: Certificate, address: str, resolve: Resolve, names_of: Resolve) -> str | None:
     """Why a certificate does not match `address`; None if it matches or names no host.
 
     As in etcd, a wildcard name is matched against the address's reverse DNS. --peer-skip-client-san-verification
@@ -43,10 +43,10 @@ async def address_refusal(certificate: Certificate, address: str, resolve: Resol
 async def addresses_of(host: str) -> Sequence[str]:
     """Forward DNS lookup."""
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        infos = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # UnicodeError: an invalid host name
         return ()
-    return [str(place[4][0]) for place in found]
+    return [str(info[4][0]) for info in infos]
 
 
 async def names_of(address: str) -> Sequence[str]:

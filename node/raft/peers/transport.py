@@ -22,11 +22,11 @@ from kvorum.node.links.stats import MetricValues
 from kvorum.node.processes.child import Listener
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.channel import peer_channel
-from kvorum.node.raft.peers.http_routes import AskHash, PeerRoutes
-from kvorum.node.raft.peers.identity import URLS, PeerIdentity, urls_text
-from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, Incoming
+from kvorum.node.raft.peers.http_routes import PeerRoutes, RequestHash
+from kvorum.node.raft.peers.identity import URLS, PeerIdentity, format_urls
+from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS, IncomingStreams
 from kvorum.node.raft.peers.peer import Peer, PeerState
-from kvorum.node.raft.peers.tls import address_refusal, addresses_of, certificate_of, names_of
+from kvorum.node.raft.peers.tls import address_mismatch, addresses_of, certificate_of, names_of
 from kvorum.node.raft.transport import TransportHandlers
 from kvorum.node.tls import connecting, listening
 from kvorum.pb.rpc_pb2 import Member
@@ -45,7 +45,7 @@ PROBE_INTERVAL_S: Final = 1.0
 CLOCK_DRIFT_S: Final = 1.0
 """Clock drift above this is logged, since leases and certificates depend on clocks."""
 
-LOG_AGAIN_S: Final = 30.0
+LOG_INTERVAL_S: Final = 30.0
 """Minimum interval between identical log messages about one member."""
 
 LOGGED_MAX: Final = 1000
@@ -67,40 +67,40 @@ class PeerTransport:
         members: Callable[[], Sequence[Member]],
         cluster_version: Callable[[], str],
         logger: Logger,
-        ask_hash: AskHash | None = None,
+        request_hash: RequestHash | None = None,
         routes: Mapping[str, StreamOpen] | None = None,
         send_snapshot: SendSnapshot | None = None,
-        figures: Sequence[Callable[[], MetricValues]] = (),
+        extra_metrics: Sequence[Callable[[], MetricValues]] = (),
         store_format: Callable[[], int] = lambda: 0,
         v2_stats: V2Stats | None = None,
     ) -> None:
-        """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `ask_hash` back
-        the peer HTTP endpoints. `routes` adds streaming methods, `send_snapshot` implements `Transport.send_snapshot`,
-        and `figures` adds metrics. https and unixs URLs require `tls`."""
+        """Takes ownership of the bound `listeners`. `members`, `cluster_version`, `store_format` and `request_hash`
+        back the peer HTTP endpoints. `routes` adds streaming methods, `send_snapshot` implements
+        `Transport.send_snapshot`, and `extra_metrics` adds metrics. https and unixs URLs require `tls`."""
         self.identity = identity
         self.loop = asyncio.get_running_loop()
         self.removed: Collection[int] = frozenset()
         self._listeners = list(listeners)
         self._tls = tls
         self._outgoing_tls = connecting(tls, logger) if tls is not None else None
-        self.refusals = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
-        self._violations = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
+        self.rejection_log = RejectionLog(logger, "rejected connection on peer endpoint", time.monotonic)
+        self._violation_log = RejectionLog(logger, CLOSED_FOR_VIOLATION, time.monotonic)
         self._logger = logger
         self._send_snapshot = send_snapshot
         self._v2_stats = v2_stats
-        self._extra_metrics = tuple(figures)
+        self._extra_metrics = tuple(extra_metrics)
         self._peers: dict[int, Peer] = {}
         self._unknown_peers: set[int] = set()  # peers with open streams that are not known members yet
         self._members = members
-        self._incoming = Incoming(self)
-        self._pages = PeerRoutes(identity.cluster_id, members, cluster_version, ask_hash, store_format)
+        self._incoming = IncomingStreams(self)
+        self._http_routes = PeerRoutes(identity.cluster_id, members, cluster_version, request_hash, store_format)
         self._routes = dict(routes) if routes is not None else {}
         self._servers: list[tuple[asyncio.Server | TlsListener, Server]] = []
         self._handlers: TransportHandlers | None = None
         self._unreachable: dict[int, None] = {}
-        self._aside: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._said: dict[tuple[int, str], float] = {}
+        self._next_log_at: dict[tuple[int, str], float] = {}
         self._reported_removed = False
         self._closed = False
 
@@ -130,17 +130,16 @@ class PeerTransport:
             os.close(unopened.fd)
         for listener, _ in self._servers:
             listener.close()
-        self._incoming.end_all()
+        self._incoming.close_all()
         await asyncio.gather(*[server.shutdown(0.5) for _, server in self._servers])
         for listener, _ in self._servers:
             await listener.wait_closed()
-        while self._aside:
-            await asyncio.wait(self._aside)
+        while self._background_tasks:
+            await asyncio.wait(self._background_tasks)
 
     # Transport
 
     def set_members(self, urls: Mapping[int, Sequence[str]], removed: Collection[int]) -> None:
-        """See Transport."""
         self.removed = frozenset(removed)
         assert self.identity.member_id not in urls, "a member is no peer of itself"
         self._unknown_peers -= urls.keys() | self.removed
@@ -154,7 +153,7 @@ class PeerTransport:
                     peer.connect()
             else:
                 peer_or_none.set_urls(member_urls)
-        self._incoming.expel(self.removed)
+        self._incoming.close_removed(self.removed)
 
     def urls_of(self, member: int) -> Sequence[str]:
         """A member's peer URLs; empty for a non-member."""
@@ -162,20 +161,19 @@ class PeerTransport:
         return peer.urls if peer is not None else ()
 
     def send(self, messages: Sequence[Message]) -> None:
-        """See Transport."""
         peers = self._peers
-        dirty: dict[int, list[Message]] = {}
+        batches_by_member: dict[int, list[Message]] = {}
         for message in messages:
             to = message.to
-            batch = dirty.get(to)
+            batch = batches_by_member.get(to)
             if batch is None:
-                dirty[to] = [message]
+                batches_by_member[to] = [message]
             else:
                 batch.append(message)
-        for to, batch in dirty.items():
+        for to, batch in batches_by_member.items():
             peer = peers.get(to)
             if peer is None:
-                self.unreachable(to)
+                self.report_unreachable(to)
             elif self._v2_stats is None:
                 peer.send(batch)
             else:
@@ -184,36 +182,34 @@ class PeerTransport:
                 self._v2_stats.on_sent(to, batch, dropped=peer.failures > failures)
 
     def forward(self, member: int, payload: bytes) -> None:
-        """See Transport."""
         peer = self._peers.get(member)
         if peer is not None:
             peer.forward(payload)
 
     def send_snapshot(self, message: Message, path: str) -> None:
-        """See Transport."""
         assert self._send_snapshot is not None
         self._send_snapshot(message, path)
 
     def connected_since(self, member: int) -> float | None:
-        """See Transport."""
         peer = self._peers.get(member)
         return peer.connected_since if peer is not None else None
 
-    def figures(self) -> MetricValues:
-        """The peer connection metrics."""
-        me = f"{self.identity.member_id:x}"
+    def metrics(self) -> MetricValues:
+        own_id = f"{self.identity.member_id:x}"
         peers = [(f"{member:x}", peer) for member, peer in self._peers.items()]
         counts = [(f"{member:x}", counts) for member, counts in self._incoming.counts.items()]
-        figures: MetricValues = {}
-        for further in self._extra_metrics:
-            figures |= further()
-        return figures | {
+        values: MetricValues = {}
+        for collect in self._extra_metrics:
+            values |= collect()
+        return values | {
             "etcd_network_known_peers": [
-                [[me, f"{member:x}"], int(member not in self.removed)]
+                [[own_id, f"{member:x}"], int(member not in self.removed)]
                 for member in sorted({self.identity.member_id, *self._peers, *self.removed})
             ],
-            "etcd_network_active_peers": [[[me, name], int(peer.state is PeerState.CONNECTED)] for name, peer in peers],
-            "etcd_network_disconnected_peers_total": [[[me, name], peer.losses] for name, peer in peers],
+            "etcd_network_active_peers": [
+                [[own_id, name], int(peer.state is PeerState.CONNECTED)] for name, peer in peers
+            ],
+            "etcd_network_disconnected_peers_total": [[[own_id, name], peer.disconnects] for name, peer in peers],
             "etcd_network_peer_sent_bytes_total": [[[name], peer.sent_bytes] for name, peer in peers],
             "etcd_network_peer_sent_failures_total": [[[name], peer.failures] for name, peer in peers],
             "etcd_network_peer_received_bytes_total": [[[name], count.bytes] for name, count in counts],
@@ -226,96 +222,88 @@ class PeerTransport:
     # PeerContext
 
     def metadata(self, member: int) -> dict[str, str]:
-        """See PeerContext."""
         identity = self.identity
-        urls = [urls_text(one.peerURLs) for one in self._members() if one.ID == identity.member_id]
+        urls = [
+            format_urls(known_member.peerURLs)
+            for known_member in self._members()
+            if known_member.ID == identity.member_id
+        ]
         return {**identity.metadata(member), **({URLS: urls[0]} if urls and urls[0] else {})}
 
     def dial(self, url: str) -> Channel:
-        """See PeerContext."""
         return peer_channel(url, self._tls, context=self._outgoing_tls)
 
-    def leave(self, channel: Channel) -> None:
-        """See PeerContext."""
-        self.aside(channel.close())
+    def close_channel(self, channel: Channel) -> None:
+        self.spawn(channel.close())
 
-    def aside(self, work: Coroutine[None, None, None]) -> None:
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> None:
         """Runs a background task that `close` waits for."""
-        task = self.loop.create_task(work)
-        self._aside.add(task)
-        task.add_done_callback(self._aside.discard)
+        task = self.loop.create_task(coroutine)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
 
-    def unreachable(self, member: int) -> None:
-        """See PeerContext."""
+    def report_unreachable(self, member: int) -> None:
         if not self._unreachable:
-            self.loop.call_soon(self._report_unreachable)
+            self.loop.call_soon(self._flush_unreachable)
         self._unreachable[member] = None
 
-    def told_removed(self, member: int) -> None:
-        """See PeerContext."""
+    def on_reported_removed(self, member: int) -> None:
         self._logger.warn("a peer reports that this member was removed from the cluster", remote_peer_id=f"{member:x}")
         if not self._reported_removed and self._handlers is not None:
             self._reported_removed = True
             self.loop.call_soon(self._handlers.on_removed)
 
-    def say(self, level: Level, member: int, text: str, **fields: object) -> None:
-        """See PeerContext. `member` is 0 if the message concerns no specific member."""
+    def log_limited(self, level: Level, member: int, text: str, **fields: object) -> None:
+        """`member` is 0 if the message concerns no specific member."""
         now = time.monotonic()
         key = (member, text)
-        if now < self._said.get(key, now):
+        if now < self._next_log_at.get(key, now):
             return
-        if len(self._said) >= LOGGED_MAX:
-            self._said.clear()
-        self._said[key] = now + LOG_AGAIN_S
+        if len(self._next_log_at) >= LOGGED_MAX:
+            self._next_log_at.clear()
+        self._next_log_at[key] = now + LOG_INTERVAL_S
         if member:
             fields = {"remote_peer_id": f"{member:x}", **fields}
         self._logger.log(level, text, **fields)
 
-    def changed(self, member: int) -> None:
-        """See PeerContext."""
-        for key in [key for key in self._said if key[0] == member]:
-            del self._said[key]
+    def reset_log_limit(self, member: int) -> None:
+        for key in [key for key in self._next_log_at if key[0] == member]:
+            del self._next_log_at[key]
 
     # Receivers
 
-    def knows(self, member: int) -> bool:
-        """See Receivers."""
+    def is_known(self, member: int) -> bool:
         return member in self._peers and member not in self._unknown_peers
 
     def on_stream(self, member: int) -> None:
-        """See Receivers."""
         peer = self._peers.get(member)
         if peer is not None:
-            peer.hint()
+            peer.reconnect_now()
 
     def on_unknown_peer(self, member: int, urls: tuple[str, ...]) -> None:
-        """See Receivers."""
         peer = self._peers.get(member)
         if not urls or self._closed:
             return
         if peer is not None:
             peer.set_urls(urls)
-            peer.hint()
+            peer.reconnect_now()
         else:
             self._unknown_peers.add(member)
             peer = self._peers[member] = Peer(member, urls, self)
             peer.connect()
 
-    def on_gone(self, member: int) -> None:
-        """See Receivers."""
+    def on_last_stream_closed(self, member: int) -> None:
         if member in self._unknown_peers:
             self._unknown_peers.discard(member)
             self._close_peer(member)
 
     def on_messages(self, sender: int, messages: list[Message]) -> None:
-        """See Receivers."""
         if self._handlers is not None and not self._closed:
             self._handlers.on_messages(sender, messages)
             if self._v2_stats is not None:
                 self._v2_stats.received.add(messages)
 
     def on_forward(self, sender: int, payload: bytes) -> None:
-        """See Receivers."""
         if self._handlers is not None and not self._closed:
             self._handlers.on_forward(sender, payload)
 
@@ -324,9 +312,9 @@ class PeerTransport:
     def _close_peer(self, member: int) -> None:
         self._peers.pop(member).close()
         if self._v2_stats is not None:
-            self._v2_stats.forget(member)
+            self._v2_stats.remove_peer(member)
 
-    def _report_unreachable(self) -> None:
+    def _flush_unreachable(self) -> None:
         members, self._unreachable = self._unreachable, {}
         if self._handlers is not None and not self._closed:
             for member in members:
@@ -339,9 +327,9 @@ class PeerTransport:
             unary=self._incoming.unary,
             streams={**self._incoming.streams, **self._routes},
             limits=PEER_SERVER_LIMITS,
-            http1=self._pages,
-            http2=self._pages if tls is not None else None,
-            on_violation=self._violations.tell,
+            http1=self._http_routes,
+            http2=self._http_routes if tls is not None else None,
+            on_violation=self._violation_log.tell,
         )
         sock = socket.socket(fileno=listener.fd)
         sock.setblocking(False)
@@ -352,36 +340,36 @@ class PeerTransport:
             raise listen_failed(f"tcp {listener.url.host}", error) from None
 
         def accept() -> asyncio.Protocol:
-            return PeerAccepted(server, self, tls)
+            return PeerConnectionProtocol(server, self, tls)
 
-        opened: asyncio.Server | TlsListener
+        listening_server: asyncio.Server | TlsListener
         if tls is not None:
-            opened = TlsListener(sock, listening(tls, self._logger), accept, self.refusals, self._logger)
+            listening_server = TlsListener(sock, listening(tls, self._logger), accept, self.rejection_log, self._logger)
         elif sock.family == socket.AF_UNIX:
-            opened = await self.loop.create_unix_server(accept, sock=sock, backlog=BACKLOG)
+            listening_server = await self.loop.create_unix_server(accept, sock=sock, backlog=BACKLOG)
         else:
-            opened = await self.loop.create_server(accept, sock=sock, backlog=BACKLOG)
-        self._servers.append((opened, server))
+            listening_server = await self.loop.create_server(accept, sock=sock, backlog=BACKLOG)
+        self._servers.append((listening_server, server))
 
     def _probe(self) -> None:
         self._timer = self.loop.call_later(PROBE_INTERVAL_S, self._probe)
         for peer in self._peers.values():
             peer.probe(self._on_clock)
 
-    def _on_clock(self, peer: Peer, ahead_s: float, round_trip_s: float) -> None:
+    def _on_clock(self, peer: Peer, drift_s: float, round_trip_s: float) -> None:
         if self._v2_stats is not None:
             self._v2_stats.on_round_trip(peer.member, round_trip_s)
-        if abs(ahead_s) > CLOCK_DRIFT_S + round_trip_s:
-            self.say(
+        if abs(drift_s) > CLOCK_DRIFT_S + round_trip_s:
+            self.log_limited(
                 Level.WARN,
                 peer.member,
                 "clock drift detected between this member and a peer",
-                clock_drift=f"{ahead_s:.3f}s",
+                clock_drift=f"{drift_s:.3f}s",
                 rtt=f"{round_trip_s:.6f}s",
             )
 
 
-class PeerAccepted(AcceptedProtocol):
+class PeerConnectionProtocol(AcceptedProtocol):
     """An accepted connection on a peer listener. Its certificate's SANs are checked first."""
 
     def __init__(self, server: Server, peers: PeerTransport, tls: PeerTls | None) -> None:
@@ -399,15 +387,15 @@ class PeerAccepted(AcceptedProtocol):
         if certificate and isinstance(peer, tuple):
             # DNS lookups run in a thread. Reading pauses meanwhile, and the preface timeout keeps running.
             cast(asyncio.Transport, transport).pause_reading()
-            self._peers.aside(self._check_address(certificate, unmapped(peer[0])))
+            self._peers.spawn(self._check_address(certificate, unmapped(peer[0])))
 
     async def _check_address(self, certificate: Certificate, address: str) -> None:
-        refusal = await address_refusal(certificate, address, addresses_of, names_of)
+        rejection = await address_mismatch(certificate, address, addresses_of, names_of)
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if refusal is not None:
-            self._peers.refusals.tell(peer_name(transport), refusal)
+        if rejection is not None:
+            self._peers.rejection_log.tell(peer_name(transport), rejection)
             self.abort()
         else:
             transport.resume_reading()

@@ -1,4 +1,4 @@
-"""The figures of /v2/stats/self and /v2/stats/leader. They are collected only with --enable-v2."""
+"""The statistics of /v2/stats/self and /v2/stats/leader. They are collected only with --enable-v2."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RATE_IDLE_S: Final = 1.0
 """Rates cover this many of the latest appends, and are omitted after this long without one."""
 
 
-class _Appends:
+class _AppendStats:
     """The appends of one direction."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -35,15 +35,15 @@ class _Appends:
         return self._count - before
 
     def report(self, prefix: str) -> dict[str, float]:
-        figures: dict[str, float] = {f"{prefix}AppendRequestCnt": self._count}
+        stats: dict[str, float] = {f"{prefix}AppendRequestCnt": self._count}
         latest, now = self._latest, self._now()
         if latest and now - latest[-1][0] <= RATE_IDLE_S and (span_s := now - latest[0][0]) > 0:
-            figures[f"{prefix}PkgRate"] = len(latest) / span_s
-            figures[f"{prefix}BandwidthRate"] = sum(size for _, size in latest) / span_s
-        return figures
+            stats[f"{prefix}PkgRate"] = len(latest) / span_s
+            stats[f"{prefix}BandwidthRate"] = sum(size for _, size in latest) / span_s
+        return stats
 
 
-class _Follower:
+class _FollowerStats:
     """The appends sent to one peer, and the round trips of its probes in milliseconds."""
 
     def __init__(self) -> None:
@@ -56,9 +56,9 @@ class _Follower:
         self._maximum = max(self._maximum, latency_ms)
         self._current = latency_ms
         self._samples += 1
-        distance = latency_ms - self._mean  # Welford's method
-        self._mean += distance / self._samples
-        self._squares += distance * (latency_ms - self._mean)
+        delta = latency_ms - self._mean  # Welford's method
+        self._mean += delta / self._samples
+        self._squares += delta * (latency_ms - self._mean)
 
     def report(self) -> dict[str, Any]:
         latency = {
@@ -77,9 +77,9 @@ class V2Stats:
     def __init__(self, now: Callable[[], float], started_ns: int) -> None:
         self._started_ns = started_ns
         self._started_at = now()
-        self._sent = _Appends(now)
-        self.received = _Appends(now)
-        self._followers: defaultdict[int, _Follower] = defaultdict(_Follower)
+        self._sent = _AppendStats(now)
+        self.received = _AppendStats(now)
+        self._followers: defaultdict[int, _FollowerStats] = defaultdict(_FollowerStats)
 
     def on_sent(self, member: int, messages: Sequence[Message], *, dropped: bool) -> None:
         """Counts a batch for one peer."""
@@ -90,7 +90,7 @@ class V2Stats:
         """Counts a probe."""
         self._followers[member].observe(round_trip_s * 1000)
 
-    def forget(self, member: int) -> None:
+    def remove_peer(self, member: int) -> None:
         """The member is no longer a peer."""
         self._followers.pop(member, None)
 

@@ -40,17 +40,17 @@ class ReceivedCounts:
         self._senders: dict[int, SenderCounts] = {}
         self.fsync_s: Histogram = histogram("etcd_snap_db_fsync_duration_seconds")
         self.save_s: Histogram = histogram("etcd_snap_db_save_total_duration_seconds")
-        self._before: MetricValues = {}
+        self._carried_over: MetricValues = {}
         try:
-            given = files.take(self._path)
-            if given is not None:
-                self._before = orjson.loads(given)
+            saved = files.take(self._path)
+            if saved is not None:
+                self._carried_over = orjson.loads(saved)
                 self.totals()
         except (OSError, ValueError, KeyError, TypeError) as error:  # unreadable, or truncated by a power failure
-            self._before = {}
+            self._carried_over = {}
             logger.warn("cannot load snapshot metrics", error=str(error))
 
-    def of(self, sender: int) -> SenderCounts | None:
+    def for_sender(self, sender: int) -> SenderCounts | None:
         """A sender's counters; None above the limit."""
         counts = self._senders.get(sender)
         if counts is None and len(self.totals()[_SUCCESSES]) < SENDERS_MAX:
@@ -60,7 +60,7 @@ class ReceivedCounts:
     def totals(self) -> MetricValues:
         """All counts, by series."""
         senders = [(f"{member:x}", counts) for member, counts in self._senders.items()]
-        own: MetricValues = {
+        current: MetricValues = {
             _SUCCESSES: [[[name], counts.successes] for name, counts in senders],
             "etcd_network_snapshot_receive_failures": [[[name], counts.failures] for name, counts in senders],
             "etcd_network_snapshot_receive_total_duration_seconds": [
@@ -70,12 +70,12 @@ class ReceivedCounts:
             "etcd_snap_db_save_total_duration_seconds": self.save_s.snapshot(),
         }
         return (
-            {name: add_metric_values(self._before[name], figure) for name, figure in own.items()}
-            if self._before
-            else own
+            {name: add_metric_values(self._carried_over[name], value) for name, value in current.items()}
+            if self._carried_over
+            else current
         )
 
-    def give_on(self) -> None:
+    def save(self) -> None:
         """Saves the counters for the next generation."""
         try:
             self._files.write(self._path, orjson.dumps(self.totals()))

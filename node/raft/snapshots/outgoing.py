@@ -15,7 +15,7 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft.core import Snapshot
 from kvorum.pb.internal_pb2 import MembershipState
 
-KEEP_S: Final = 30.0
+IDLE_RETENTION_S: Final = 30.0
 """Retention of an idle checkpoint: its receiver must still install it and catch up, and others may need it."""
 
 RETRY_S: Final = 5.0
@@ -23,94 +23,98 @@ RETRY_S: Final = 5.0
 
 
 @dataclass(slots=True)
-class _Held:
+class _Checkpoint:
     snapshot: Snapshot
     path: str
-    kept_until: float
+    expires_at: float
     members: set[int] = field(default_factory=set)
 
 
-class Outgoing:
+class OutgoingCheckpoints:
     """The checkpoints of one generation."""
 
     def __init__(self) -> None:
-        self._held: list[_Held] = []  # the last is the newest
-        self._asked = 0  # number of the last request
-        self._is_asked = False
-        self._wanted = False
+        self._checkpoints: list[_Checkpoint] = []  # the last is the newest
+        self._last_request_id = 0  # number of the last request
+        self._is_requested = False
+        self._is_needed = False
         self._not_before = 0.0
         self.failure = ""
         """The error of the last request; empty on success."""
 
-    def snapshot(self, now: float, least_index: int) -> Snapshot | None:
-        """The newest checkpoint for `Storage.snapshot`, or None if none is at or after `least_index`.
+    def snapshot(self, now: float, min_index: int) -> Snapshot | None:
+        """The newest checkpoint for `Storage.snapshot`, or None if none is at or after `min_index`.
 
-        `least_index` is the later of the last applied membership change (a follower rejects a configuration without
+        `min_index` is the later of the last applied membership change (a follower rejects a configuration without
         itself) and the entry before the log's first.
         """
-        if self._held:
-            newest = self._held[-1]
-            if newest.snapshot.index >= least_index and (newest.members or now < newest.kept_until):
-                newest.kept_until = now + KEEP_S
+        if self._checkpoints:
+            newest = self._checkpoints[-1]
+            if newest.snapshot.index >= min_index and (newest.members or now < newest.expires_at):
+                newest.expires_at = now + IDLE_RETENTION_S
                 return newest.snapshot
-        if not self._is_asked and now >= self._not_before:
-            self._wanted = True
+        if not self._is_requested and now >= self._not_before:
+            self._is_needed = True
         return None
 
-    def ask(self) -> int | None:
-        """The number of a CHECKPOINT_ASK to send now, if one is due."""
-        if not self._wanted:
+    def take_request(self) -> int | None:
+        """The number of a CHECKPOINT_REQUEST to send now, if one is due."""
+        if not self._is_needed:
             return None
-        self._wanted = False
-        self._is_asked = True
-        self._asked += 1
-        return self._asked
+        self._is_needed = False
+        self._is_requested = True
+        self._last_request_id += 1
+        return self._last_request_id
 
     def on_checkpoint(self, payload: bytes, now: float) -> Snapshot | None:
         """Handles a CHECKPOINT payload. Returns None on error: see `failure`."""
-        number, index, term, length = CHECKPOINT.unpack_from(payload)
-        assert self._is_asked and number == self._asked, f"a checkpoint of number {number} was not asked for"
-        self._is_asked = False
-        end = CHECKPOINT.size + length
-        text = payload[CHECKPOINT.size : end].decode()
+        request_id, index, term, length = CHECKPOINT.unpack_from(payload)
+        assert self._is_requested and request_id == self._last_request_id, (
+            f"a checkpoint of number {request_id} was not asked for"
+        )
+        self._is_requested = False
+        end_transfer = CHECKPOINT.size + length
+        text = payload[CHECKPOINT.size : end_transfer].decode()
         self._not_before = now + RETRY_S
         if not index:
             self.failure = text
             return None
         self.failure = ""
-        membership = payload[end:]
+        membership = payload[end_transfer:]
         conf_state = Membership.restore(MembershipState.FromString(membership)).conf_state()
         snapshot = Snapshot(index, term, conf_state, membership)
-        self._held.append(_Held(snapshot, text, now + KEEP_S))
+        self._checkpoints.append(_Checkpoint(snapshot, text, now + IDLE_RETENTION_S))
         return snapshot
 
-    def begin(self, snapshot: Snapshot, member: int) -> str:
-        """Starts a transfer and returns the checkpoint's path, which is retained until `end`."""
-        held = next(held for held in self._held if held.snapshot is snapshot)
-        for other in self._held:  # one transfer per member at a time
+    def begin_transfer(self, snapshot: Snapshot, member: int) -> str:
+        """Starts a transfer and returns the checkpoint's path, which is retained until `end_transfer`."""
+        checkpoint = next(checkpoint for checkpoint in self._checkpoints if checkpoint.snapshot is snapshot)
+        for other in self._checkpoints:  # one transfer per member at a time
             other.members.discard(member)
-        held.members.add(member)
-        return held.path
+        checkpoint.members.add(member)
+        return checkpoint.path
 
-    def end(self, member: int, now: float) -> None:
+    def end_transfer(self, member: int, now: float) -> None:
         """The transfer to this member is over."""
-        for held in self._held:
-            if member in held.members:
-                held.members.discard(member)
-                held.kept_until = now + KEEP_S
+        for checkpoint in self._checkpoints:
+            if member in checkpoint.members:
+                checkpoint.members.discard(member)
+                checkpoint.expires_at = now + IDLE_RETENTION_S
 
     def expire(self, now: float) -> list[str]:
         """Returns the paths of expired checkpoints to remove. Call it periodically."""
-        gone = [held for held in self._held if not held.members and now >= held.kept_until]
-        self._held = [held for held in self._held if held not in gone]
-        return [held.path for held in gone]
+        expired = [
+            checkpoint for checkpoint in self._checkpoints if not checkpoint.members and now >= checkpoint.expires_at
+        ]
+        self._checkpoints = [checkpoint for checkpoint in self._checkpoints if checkpoint not in expired]
+        return [checkpoint.path for checkpoint in expired]
 
     @property
     def is_pending(self) -> bool:
         """Whether apply is creating a checkpoint."""
-        return self._is_asked
+        return self._is_requested
 
     @property
     def floor(self) -> int | None:
         """The log must retain all entries after this index; None without a checkpoint."""
-        return min((held.snapshot.index for held in self._held), default=None)
+        return min((checkpoint.snapshot.index for checkpoint in self._checkpoints), default=None)

@@ -12,12 +12,12 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.errors import Code
-from kvorum.node import snapshot_files as places
+from kvorum.node import snapshot_files as snapshot_files
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.raft.core import Message
-from kvorum.node.raft.peers.identity import PeerIdentity, StreamRefused
+from kvorum.node.raft.peers.identity import PeerIdentity, StreamRejected
 from kvorum.node.raft.snapshots.metrics import ReceivedCounts
-from kvorum.node.raft.snapshots.spool import Damaged, DiskFull, Spool
+from kvorum.node.raft.snapshots.spool import CorruptFile, DiskFull, Spool
 from kvorum.node.raft.snapshots.transfer import (
     SNAPSHOT,
     FilePosition,
@@ -25,7 +25,7 @@ from kvorum.node.raft.snapshots.transfer import (
     Malformed,
     decode_chunk,
     decode_header,
-    encode_place,
+    encode_position,
 )
 from kvorum.node.snapshot_files import Files
 from kvorum.telemetry.log import Logger
@@ -36,7 +36,7 @@ from kvorum.wire.routes import CancelReason, StreamHandler, StreamOpen
 QUEUE_BYTES: Final = 1024 * KIB
 """Limit on chunks waiting for the disk. Reading then pauses until half are written."""
 
-ABSENCE_S: Final = 60.0
+RESUME_TIMEOUT_S: Final = 60.0
 """A disconnected or idle sender can resume within this time; afterwards the partial snapshot is dropped."""
 
 _NO_SPACE: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
@@ -61,54 +61,56 @@ class SnapshotStream(Protocol):
     def resume_reading(self) -> None: ...
 
 
-class Done(Protocol):
+class DoneCallback(Protocol):
     """A completion callback, run in the event loop with the error, if any."""
 
     def __call__(self, error: BaseException | None) -> None: ...
 
 
-RunInThread = Callable[[Callable[[], None], Done], None]
+RunInThread = Callable[[Callable[[], None], DoneCallback], None]
 """Runs work in order on the disk thread, then calls `done` in the event loop."""
 
 
 class ReceiveState(Enum):
     """The state of the incoming snapshot."""
 
-    ARRIVING = "receiving chunks"
+    RECEIVING = "receiving chunks"
     CLOSING = "received, not yet synced"
     WAITING = "complete and passed to the Raft core"
     DECIDED = "recorded in the WAL; the next generation installs it"
 
 
-class _Reception:
+class _IncomingSnapshot:
     """The snapshot being received."""
 
     __slots__ = (
-        "begun_at",
-        "head",
         "header",
-        "heard_at",
-        "place",
+        "is_ready",
+        "last_data_at",
+        "position",
         "queued_bytes",
-        "ready",
+        "raw_header",
         "sender",
         "spool",
+        "started_at",
         "state",
         "stream",
     )
 
-    def __init__(self, sender: int, head: bytes, header: Header, spool: Spool, stream: _Stream, now: float) -> None:
+    def __init__(
+        self, sender: int, raw_header: bytes, header: Header, spool: Spool, stream: _Stream, now: float
+    ) -> None:
         self.sender = sender
-        self.head = head  # the raw header, which a resumed stream repeats
+        self.raw_header = raw_header  # the raw header, which a resumed stream repeats
         self.header = header
         self.spool = spool
         self.stream: _Stream | None = stream
-        self.state = ReceiveState.ARRIVING
-        self.place = header.skip_empty(FilePosition(0, 0))  # of the next chunk
-        self.ready = False  # the directory exists
+        self.state = ReceiveState.RECEIVING
+        self.position = header.skip_empty(FilePosition(0, 0))  # of the next chunk
+        self.is_ready = False  # the directory exists
         self.queued_bytes = 0
-        self.begun_at = now
-        self.heard_at = now
+        self.started_at = now
+        self.last_data_at = now
 
     @property
     def index(self) -> int:
@@ -125,7 +127,7 @@ class SnapshotReceiver:
         identity: PeerIdentity,
         snap_path: str,
         removed: Callable[[], Collection[int]],
-        standing: Callable[[], LogPosition],
+        log_position: Callable[[], LogPosition],
         on_received: Callable[[Message], None],
         run_in_thread: RunInThread,
         now: Callable[[], float],
@@ -134,18 +136,18 @@ class SnapshotReceiver:
         on_disk_full: Callable[[], None] = lambda: None,
     ) -> None:
         """`removed`: the IDs of removed members. `on_received` gets the SNAP message of a complete, durable snapshot;
-        `decide` or `refuse` must follow. `now` is monotonic seconds."""
+        `mark_for_install` or `reject` must follow. `now` is monotonic seconds."""
         self._on_disk_full = on_disk_full
         self._identity = identity
         self._snap_path = snap_path
         self._removed = removed
-        self._standing = standing
+        self._log_position = log_position
         self._on_received = on_received
         self._run_in_thread = run_in_thread
         self._now = now
         self._logger = logger
         self._files = files if files is not None else Files()
-        self._current: _Reception | None = None
+        self._current: _IncomingSnapshot | None = None
         self._counts = ReceivedCounts(snap_path, self._files, logger)
 
     @property
@@ -157,148 +159,146 @@ class SnapshotReceiver:
         """Opens an incoming snapshot stream."""
         handler = _Stream(self, stream)
         try:
-            handler.sender = self._identity.sender(head.metadata, self._removed())
-        except StreamRefused as refused:
-            self.refuse_stream(handler, refused)
+            handler.sender = self._identity.validate_sender(head.metadata, self._removed())
+        except StreamRejected as rejection:
+            self.reject_stream(handler, rejection)
         return handler
 
     def tick(self) -> None:
         """Drops an abandoned or obsolete snapshot. Call it about once a second."""
         current = self._current
-        if current is None or current.state is not ReceiveState.ARRIVING:
+        if current is None or current.state is not ReceiveState.RECEIVING:
             return
-        term, commit = self._standing()
+        term, commit = self._log_position()
         if current.index <= commit:
             self._fail(current, Code.OK, "it is no longer needed")
         elif current.header.message.term < term:
-            self._fail(current, Code.FAILED_PRECONDITION, _stale(current.header.message.term, term))
-        elif not current.queued_bytes and self._now() - current.heard_at > ABSENCE_S:
-            self._fail(current, Code.DEADLINE_EXCEEDED, f"no data received for {ABSENCE_S:g} s")
+            self._fail(current, Code.FAILED_PRECONDITION, _stale_term_error(current.header.message.term, term))
+        elif not current.queued_bytes and self._now() - current.last_data_at > RESUME_TIMEOUT_S:
+            self._fail(current, Code.DEADLINE_EXCEEDED, f"no data received for {RESUME_TIMEOUT_S:g} s")
 
-    def decide(self, index: int) -> None:
+    def mark_for_install(self, index: int) -> None:
         """Marks the snapshot for installation once its WAL record is synced. Raises OSError.
 
         Renames and syncs inline, so that only the restart remains to be requested.
         """
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
-        places.decide(self._snap_path, index, self._files)
+        snapshot_files.decide(self._snap_path, index, self._files)
         current.state = ReceiveState.DECIDED
-        self._counts.give_on()
+        self._counts.save()
 
-    def refuse(self, index: int) -> None:
+    def reject(self, index: int) -> None:
         """The core rejected the snapshot."""
         current = self._current
         assert current is not None and current.state is ReceiveState.WAITING and current.index == index
         self._current = None
         self._logger.info("dropped a snapshot that is no longer needed", snapshot_index=index)
-        self._run_in_thread(lambda: places.refuse(self._snap_path, index, self._files), self._removed_files)
+        self._run_in_thread(lambda: snapshot_files.refuse(self._snap_path, index, self._files), self._on_files_removed)
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         """The metrics of received snapshots."""
         current = self._current
-        arriving = current is not None and current.state in (ReceiveState.ARRIVING, ReceiveState.CLOSING)
-        sender = f"{current.sender:x}" if current is not None and arriving else ""
+        is_receiving = current is not None and current.state in (ReceiveState.RECEIVING, ReceiveState.CLOSING)
+        sender = f"{current.sender:x}" if current is not None and is_receiving else ""
         totals = self._counts.totals()
         return totals | {
             "etcd_network_snapshot_receive_inflights_total": [
                 [labels, int(labels == [sender])] for labels, _ in totals["etcd_network_snapshot_receive_success"]
             ],
-            "etcd_server_snapshot_apply_in_progress_total": int(current is not None and not arriving),
+            "etcd_server_snapshot_apply_in_progress_total": int(current is not None and not is_receiving),
         }
 
     # stream callbacks
 
-    def refuse_stream(self, stream: _Stream, refused: StreamRefused) -> None:
-        """Rejects the stream."""
-        self._logger.warn("rejected a snapshot", remote_peer_id=f"{stream.sender:x}", error=refused.text)
-        stream.end(refused.code, refused.text)
+    def reject_stream(self, stream: _Stream, rejection: StreamRejected) -> None:
+        self._logger.warn("rejected a snapshot", remote_peer_id=f"{stream.sender:x}", error=rejection.text)
+        stream.end(rejection.code, rejection.text)
 
     def on_header(self, stream: _Stream, message: bytes) -> None:
         """Starts a new snapshot or resumes the current one."""
-        header = self._check(stream.sender, message)
+        header = self._check_header(stream.sender, message)
         if header is None:
             stream.end(Code.OK, "")
             return
         current = self._current
-        if current is not None and current.head == message and current.sender == stream.sender:
-            self._go_on(current, stream)
+        if current is not None and current.raw_header == message and current.sender == stream.sender:
+            self._resume(current, stream)
             return
         if current is not None:
             self._supersede(current, header)
         spool = Spool(self._snap_path, header, self._files, self._counts.fsync_s)
-        reception = self._current = _Reception(stream.sender, message, header, spool, stream, self._now())
-        stream.reception = reception
-        self._counts.of(stream.sender)
+        incoming = self._current = _IncomingSnapshot(stream.sender, message, header, spool, stream, self._now())
+        stream.incoming = incoming
+        self._counts.for_sender(stream.sender)
         self._logger.info(
             "receiving a snapshot",
-            snapshot_index=reception.index,
+            snapshot_index=incoming.index,
             remote_peer_id=f"{stream.sender:x}",
             size_bytes=header.size_bytes,
             files=len(header.files),
         )
 
-        def begun(error: BaseException | None) -> None:
+        def on_begun(error: BaseException | None) -> None:
             if isinstance(error, DiskFull):
                 self._on_disk_full()
             if error is not None:
-                self._fail_with(reception, error)
-            elif reception is self._current:
-                reception.ready = True
-                self._welcome(reception)
+                self._fail_with(incoming, error)
+            elif incoming is self._current:
+                incoming.is_ready = True
+                self._send_resume_position(incoming)
 
-        self._run_in_thread(spool.begin, begun)
+        self._run_in_thread(spool.begin, on_begun)
 
     def on_chunk(self, stream: _Stream, message: bytes) -> None:
-        """Handles the next chunk."""
-        current = stream.reception
+        current = stream.incoming
         assert current is not None
         try:
-            if not current.ready or current.state is not ReceiveState.ARRIVING:
+            if not current.is_ready or current.state is not ReceiveState.RECEIVING:
                 raise Malformed("unexpected snapshot data")
-            chunk = decode_chunk(message, current.place, current.header)
+            chunk = decode_chunk(message, current.position, current.header)
         except Malformed as error:
             self._fail(current, Code.INVALID_ARGUMENT, str(error))
             return
         if chunk is None:
-            text = f"the data of file {current.place.file} at offset {current.place.offset} is corrupt"
+            text = f"the data of file {current.position.file} at offset {current.position.offset} is corrupt"
             self._logger.warn("received a corrupt snapshot chunk", error=text, remote_peer_id=f"{current.sender:x}")
-            self._part(current, Code.DATA_LOSS, text)  # earlier chunks remain valid
+            self._close_stream(current, Code.DATA_LOSS, text)  # earlier chunks remain valid
             return
         size = len(chunk.data)
-        number, offset = chunk.place
-        current.place = current.header.skip_empty(FilePosition(number, offset + size))
-        current.heard_at = self._now()
+        number, offset = chunk.position
+        current.position = current.header.skip_empty(FilePosition(number, offset + size))
+        current.last_data_at = self._now()
         current.queued_bytes += size
         if current.queued_bytes >= QUEUE_BYTES:
             stream.pause()
 
-        def written(error: BaseException | None) -> None:
+        def on_written(error: BaseException | None) -> None:
             current.queued_bytes -= size
-            current.heard_at = self._now()
+            current.last_data_at = self._now()
             if error is not None:
                 self._fail_with(current, error)
             elif current.queued_bytes <= QUEUE_BYTES // 2 and current.stream is not None:
                 current.stream.resume()
 
-        self._run_in_thread(lambda: current.spool.write(chunk), written)
-        if current.place == current.header.end:
-            self._close(current)
+        self._run_in_thread(lambda: current.spool.write(chunk), on_written)
+        if current.position == current.header.end:
+            self._finalize(current)
 
     def on_half_close(self, stream: _Stream) -> None:
         """The sender has finished sending."""
-        current = stream.reception
+        current = stream.incoming
         if current is None:
             stream.end(Code.INVALID_ARGUMENT, "missing snapshot header")
-        elif current.state is ReceiveState.ARRIVING:
+        elif current.state is ReceiveState.RECEIVING:
             self._fail(current, Code.INVALID_ARGUMENT, "the snapshot stream closed early")
 
     def on_lost(self, stream: _Stream, reason: CancelReason) -> None:
         """The stream failed; another may resume it."""
-        current = stream.reception
+        current = stream.incoming
         if current is not None and current.stream is stream:
             current.stream = None
-            current.heard_at = self._now()
+            current.last_data_at = self._now()
             self._logger.warn(
                 "snapshot stream failed",
                 snapshot_index=current.index,
@@ -308,96 +308,96 @@ class SnapshotReceiver:
 
     # internals
 
-    def _check(self, sender: int, message: bytes) -> Header | None:
+    def _check_header(self, sender: int, message: bytes) -> Header | None:
         """Validates the header; returns None if the snapshot is not needed. Raises StreamRefused."""
         try:
             header = decode_header(message)
         except Malformed as error:
-            raise StreamRefused(Code.INVALID_ARGUMENT, str(error)) from None
+            raise StreamRejected(Code.INVALID_ARGUMENT, str(error)) from None
         snap = header.message
         assert snap.snapshot is not None
-        term, commit = self._standing()
+        term, commit = self._log_position()
         if (snap.sender, snap.to) != (sender, self._identity.member_id):
             text = f"a snapshot from {snap.sender:x} to {snap.to:x} in a stream from {sender:x}"
-            raise StreamRefused(Code.INVALID_ARGUMENT, text)
+            raise StreamRejected(Code.INVALID_ARGUMENT, text)
         if snap.term < term:
-            raise StreamRefused(Code.FAILED_PRECONDITION, _stale(snap.term, term))
+            raise StreamRejected(Code.FAILED_PRECONDITION, _stale_term_error(snap.term, term))
         return None if snap.snapshot.index <= commit else header
 
-    def _go_on(self, current: _Reception, stream: _Stream) -> None:
+    def _resume(self, current: _IncomingSnapshot, stream: _Stream) -> None:
         if current.state in (ReceiveState.WAITING, ReceiveState.DECIDED):
             stream.end(Code.OK, "")
             return
         if current.stream is not None:
-            self._part(current, Code.ABORTED, "another stream resumed the snapshot")
+            self._close_stream(current, Code.ABORTED, "another stream resumed the snapshot")
         current.stream = stream
-        current.heard_at = self._now()
-        stream.reception = current
-        if current.ready and current.state is ReceiveState.ARRIVING:
-            self._welcome(current)
+        current.last_data_at = self._now()
+        stream.incoming = current
+        if current.is_ready and current.state is ReceiveState.RECEIVING:
+            self._send_resume_position(current)
         if current.queued_bytes >= QUEUE_BYTES:
             stream.pause()
 
-    def _supersede(self, current: _Reception, header: Header) -> None:
+    def _supersede(self, current: _IncomingSnapshot, header: Header) -> None:
         """Drops the current snapshot for a new one. Raises StreamRefused if it must be retained."""
         snap = header.message
         assert snap.snapshot is not None
         newer = (snap.term, snap.snapshot.index) > (current.header.message.term, current.index)
-        if current.state is not ReceiveState.ARRIVING or not (newer or snap.sender == current.sender):
-            raise StreamRefused(Code.RESOURCE_EXHAUSTED, f"the snapshot at index {current.index} is being received")
+        if current.state is not ReceiveState.RECEIVING or not (newer or snap.sender == current.sender):
+            raise StreamRejected(Code.RESOURCE_EXHAUSTED, f"the snapshot at index {current.index} is being received")
         self._fail(current, Code.ABORTED, "superseded by another snapshot")
 
-    def _welcome(self, current: _Reception) -> None:
-        if current.place == current.header.end:  # all files are empty
-            self._close(current)
+    def _send_resume_position(self, current: _IncomingSnapshot) -> None:
+        if current.position == current.header.end:  # all files are empty
+            self._finalize(current)
         elif current.stream is not None:
-            current.stream.send(encode_place(current.place))
+            current.stream.send(encode_position(current.position))
 
-    def _close(self, current: _Reception) -> None:
+    def _finalize(self, current: _IncomingSnapshot) -> None:
         """Finalizes the snapshot after its last chunk."""
         current.state = ReceiveState.CLOSING
 
-        def finished(error: BaseException | None) -> None:
+        def on_finished(error: BaseException | None) -> None:
             if error is not None:
                 self._fail_with(current, error)
                 return
             if current is not self._current:
                 return  # the sender sent excess data; the files are about to be removed
             current.state = ReceiveState.WAITING
-            took_s = self._now() - current.begun_at
-            self._counts.save_s.observe(took_s)
-            counts = self._counts.of(current.sender)
+            elapsed_s = self._now() - current.started_at
+            self._counts.save_s.observe(elapsed_s)
+            counts = self._counts.for_sender(current.sender)
             if counts is not None:
                 counts.successes += 1
-                counts.duration_s.observe(took_s)
+                counts.duration_s.observe(elapsed_s)
             self._logger.info(
                 "received a snapshot",
                 snapshot_index=current.index,
                 remote_peer_id=f"{current.sender:x}",
                 size_bytes=current.header.size_bytes,
-                took_s=round(took_s, 3),
+                took_s=round(elapsed_s, 3),
             )
-            self._part(current, Code.OK, "")
+            self._close_stream(current, Code.OK, "")
             self._on_received(current.header.message)
 
-        self._run_in_thread(current.spool.finish, finished)
+        self._run_in_thread(current.spool.finish, on_finished)
 
-    def _fail_with(self, current: _Reception, error: BaseException) -> None:
+    def _fail_with(self, current: _IncomingSnapshot, error: BaseException) -> None:
         if isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno in _NO_SPACE):
             self._fail(current, Code.RESOURCE_EXHAUSTED, str(error))
-        elif isinstance(error, Damaged):
+        elif isinstance(error, CorruptFile):
             self._fail(current, Code.DATA_LOSS, str(error))
         elif isinstance(error, OSError):
             self._fail(current, Code.INTERNAL, str(error))
         else:
             raise error
 
-    def _fail(self, current: _Reception, code: Code, text: str) -> None:
+    def _fail(self, current: _IncomingSnapshot, code: Code, text: str) -> None:
         """Aborts the snapshot and removes its files."""
         if current is not self._current:
             return
         self._current = None
-        counts = self._counts.of(current.sender)
+        counts = self._counts.for_sender(current.sender)
         if counts is not None:
             counts.failures += 1
         self._logger.warn(
@@ -406,46 +406,46 @@ class SnapshotReceiver:
             remote_peer_id=f"{current.sender:x}",
             error=text,
         )
-        self._part(current, code, text)
-        self._run_in_thread(current.spool.drop, self._removed_files)
+        self._close_stream(current, code, text)
+        self._run_in_thread(current.spool.discard, self._on_files_removed)
 
-    def _removed_files(self, error: BaseException | None) -> None:
+    def _on_files_removed(self, error: BaseException | None) -> None:
         if isinstance(error, OSError):
             self._logger.warn("cannot remove a snapshot; it will be removed at the next start", error=str(error))
         elif error is not None:
             raise error
 
-    def _part(self, current: _Reception, code: Code, text: str) -> None:
+    def _close_stream(self, current: _IncomingSnapshot, code: Code, text: str) -> None:
         """Closes the stream, if any, but retains the snapshot."""
         stream, current.stream = current.stream, None
         if stream is not None:
             stream.end(code, text)
 
 
-def _stale(term: int, current: int) -> str:
+def _stale_term_error(term: int, current: int) -> str:
     return f"the snapshot has term {term}, but the current term is {current}"
 
 
 class _Stream:
     """The handler of one snapshot stream."""
 
-    __slots__ = ("_paused", "_receiver", "_stream", "reception", "sender")
+    __slots__ = ("_paused", "_receiver", "_stream", "incoming", "sender")
 
     def __init__(self, receiver: SnapshotReceiver, stream: SnapshotStream) -> None:
         self._receiver = receiver
         self._stream = stream
         self._paused = False
         self.sender = 0
-        self.reception: _Reception | None = None
+        self.incoming: _IncomingSnapshot | None = None
 
     def on_message(self, message: bytes) -> None:
-        if self.reception is not None:
+        if self.incoming is not None:
             self._receiver.on_chunk(self, message)
             return
         try:
             self._receiver.on_header(self, message)
-        except StreamRefused as refused:
-            self._receiver.refuse_stream(self, refused)
+        except StreamRejected as rejection:
+            self._receiver.reject_stream(self, rejection)
 
     def on_half_close(self) -> None:
         self._receiver.on_half_close(self)

@@ -24,16 +24,16 @@ from kvorum.node.config import PeerTls
 from kvorum.node.raft.peers.channel import CONNECT_TIMEOUT_S, UNSENT_BYTES, peer_channel
 from kvorum.node.raft.snapshots.transfer import (
     CHUNK_BYTES,
-    FINAL,
+    PERMANENT_CODES,
     SNAPSHOT,
     CheckpointFile,
     FilePosition,
     Malformed,
     checksum,
-    decode_place,
+    decode_position,
     encode_chunk,
     encode_header,
-    is_name,
+    is_database_file,
 )
 from kvorum.runtime.lifeline import tie_to_parent
 from kvorum.telemetry.log import Logger, LogSettings
@@ -42,18 +42,18 @@ from kvorum.wire.limits import KIB, MIB, ClientLimits
 
 NICENESS: Final = 10
 
-GIVE_UP_S: Final = 30.0
+NO_PROGRESS_TIMEOUT_S: Final = 30.0
 """Give up after this long without progress. Time spent streaming is excluded, because only the next attempt reveals how
 much arrived."""
 
-STALL_S: Final = 60.0
+STALL_TIMEOUT_S: Final = 60.0
 """Timeout for the receiver to read more data or to confirm the snapshot."""
 
-FIRST_PAUSE_S: Final = 0.05
-LONGEST_PAUSE_S: Final = 1.0
+MIN_BACKOFF_S: Final = 0.05
+MAX_BACKOFF_S: Final = 1.0
 """Retry backoff, doubled after each attempt without progress."""
 
-DAMAGES_MAX: Final = 5
+MAX_CHECKSUM_FAILURES: Final = 5
 """Limit on checksum failures reported by the receiver."""
 
 READ_BYTES: Final = 4 * MIB
@@ -92,11 +92,11 @@ class SendJob:
     log: LogSettings
 
 
-def describe(path: str) -> tuple[CheckpointFile, ...]:
+def list_checkpoint_files(path: str) -> tuple[CheckpointFile, ...]:
     """The database's files in a directory, with their checksums. Raises OSError."""
     files: list[CheckpointFile] = []
     for name in sorted(entry.name for entry in Path(path).iterdir()):
-        if is_name(name):
+        if is_database_file(name):
             crc = size_bytes = 0
             with Path(path, name).open("rb", buffering=0) as file:
                 while data := file.read(READ_BYTES):
@@ -117,7 +117,7 @@ class SnapshotUpload:
         self._dial = dial
         self._metadata = metadata
         self._logger = logger
-        self._files = describe(path)
+        self._files = list_checkpoint_files(path)
         self._header = encode_header(message, self._files)
         self._furthest = FilePosition(0, -1)
         self.size_bytes = sum(file.size_bytes for file in self._files)
@@ -127,11 +127,11 @@ class SnapshotUpload:
     async def run(self) -> None:
         """Returns once the snapshot is durable at the receiver. Raises SendFailed, OSError."""
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + GIVE_UP_S
-        pause_s = FIRST_PAUSE_S
-        damages = 0
+        deadline = loop.time() + NO_PROGRESS_TIMEOUT_S
+        backoff_s = MIN_BACKOFF_S
+        checksum_failures = 0
         for dial in itertools.cycle(self._dial):
-            before = self._furthest
+            previous = self._furthest
             self._streamed_s = 0.0
             try:
                 await self._attempt(dial)
@@ -141,81 +141,81 @@ class SnapshotUpload:
                 text = error.text if isinstance(error, RpcError) else str(error) or "the peer is not reading"
             if code == Code.OK:
                 return  # the receiver needs no more data
-            damages += code == Code.DATA_LOSS
-            if code in FINAL or damages == DAMAGES_MAX:
+            checksum_failures += code == Code.DATA_LOSS
+            if code in PERMANENT_CODES or checksum_failures == MAX_CHECKSUM_FAILURES:
                 raise SendFailed(text)
             now = loop.time()
-            give_up_at += self._streamed_s
-            if self._furthest > before:
-                give_up_at = now + GIVE_UP_S
-                pause_s = FIRST_PAUSE_S
-            elif now + pause_s > give_up_at:
-                raise SendFailed(f"no progress for {GIVE_UP_S:g} s: {text}")
+            deadline += self._streamed_s
+            if self._furthest > previous:
+                deadline = now + NO_PROGRESS_TIMEOUT_S
+                backoff_s = MIN_BACKOFF_S
+            elif now + backoff_s > deadline:
+                raise SendFailed(f"no progress for {NO_PROGRESS_TIMEOUT_S:g} s: {text}")
             self._logger.warn("snapshot stream failed, trying again", error=text)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         raise SendFailed("the member has no URL")
 
     async def _attempt(self, dial: Callable[[], Channel]) -> None:
         channel = dial()
         try:
             call = channel.stream(SNAPSHOT, self._metadata)
-            await _in_time(call.send(self._header))
-            reply = await _in_time(call.read())
+            await _with_stall_timeout(call.send(self._header))
+            reply = await _with_stall_timeout(call.read())
             if reply is None:
                 return
-            place = decode_place(reply, self._files)
-            self._furthest = max(self._furthest, place)
-            await self._stream(call, place)
+            position = decode_position(reply, self._files)
+            self._furthest = max(self._furthest, position)
+            await self._stream(call, position)
             call.half_close()
-            if await _in_time(call.read()) is not None:
+            if await _with_stall_timeout(call.read()) is not None:
                 raise Malformed("unexpected response from the peer")
         finally:
             await channel.close()
 
-    async def _stream(self, call: Call, place: FilePosition) -> None:
+    async def _stream(self, call: Call, position: FilePosition) -> None:
         loop = asyncio.get_running_loop()
-        began = loop.time()
-        offset = place.offset
-        for number in range(place.file, len(self._files)):
+        started = loop.time()
+        offset = position.offset
+        for number in range(position.file, len(self._files)):
             name, size_bytes, _ = self._files[number]
             with Path(self._path, name).open("rb", buffering=0) as file:
                 while offset < size_bytes:
                     data = os.pread(file.fileno(), CHUNK_BYTES, offset)
                     if not data:
                         raise SendFailed(f"{self._path}/{name} was truncated")
-                    await _in_time(call.send(encode_chunk(FilePosition(number, offset), data)))
+                    await _with_stall_timeout(call.send(encode_chunk(FilePosition(number, offset), data)))
                     offset += len(data)
                     self.sent_bytes += len(data)
-                    self._streamed_s = loop.time() - began
+                    self._streamed_s = loop.time() - started
             offset = 0
 
 
-async def _in_time(step: Awaitable[T]) -> T:
-    async with asyncio.timeout(STALL_S):
+async def _with_stall_timeout(step: Awaitable[T]) -> T:
+    async with asyncio.timeout(STALL_TIMEOUT_S):
         return await step
 
 
-def main(order: SendJob) -> None:
+def main(job: SendJob) -> None:
     """The subprocess's entry point."""
-    tie_to_parent(order.parent_pid, "kvorum-snapshot")
+    tie_to_parent(job.parent_pid, "kvorum-snapshot")
     os.nice(NICENESS)
-    logger = Logger.open(order.log)
-    fields = {"remote_peer_id": f"{order.member:x}"}
-    began = time.monotonic()
+    logger = Logger.open(job.log)
+    fields = {"remote_peer_id": f"{job.member:x}"}
+    started = time.monotonic()
 
     def dialer(url: str) -> Callable[[], Channel]:
-        return lambda: peer_channel(url, order.tls, SNAPSHOT_CLIENT_LIMITS)
+        return lambda: peer_channel(url, job.tls, SNAPSHOT_CLIENT_LIMITS)
 
     try:
-        sending = SnapshotUpload(order.path, order.message, [dialer(url) for url in order.urls], order.metadata, logger)
-        logger.info("sending a snapshot", size_bytes=sending.size_bytes, path=order.path, **fields)
+        upload = SnapshotUpload(job.path, job.message, [dialer(url) for url in job.urls], job.metadata, logger)
+        logger.info("sending a snapshot", size_bytes=upload.size_bytes, path=job.path, **fields)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(sending.run())
+            runner.run(upload.run())
     except (SendFailed, OSError) as error:
         logger.warn("cannot send a snapshot", error=str(error), **fields)
         sys.exit(1)
-    took_s = round(time.monotonic() - began, 3)
+    elapsed_s = round(time.monotonic() - started, 3)
     logger.info(
-        "sent a snapshot", size_bytes=sending.size_bytes, sent_bytes=sending.sent_bytes, took_s=took_s, **fields
+        "sent a snapshot", size_bytes=upload.size_bytes, sent_bytes=upload.sent_bytes, took_s=elapsed_s, **fields
     )

@@ -20,26 +20,26 @@ from kvorum.telemetry.log import Logger, LogSettings
 PROCESSES_MAX: Final = 3
 """Limit on concurrent transfers; further ones fail. Each process uses 35 MiB, 20 of them private."""
 
-FIRST_PAUSE_S: Final = 1.0
-LONGEST_PAUSE_S: Final = 30.0
+MIN_BACKOFF_S: Final = 1.0
+MAX_BACKOFF_S: Final = 30.0
 """Failures are reported with exponential backoff, because the core retries immediately."""
 
 
-def pause_after(failures: int) -> float:
+def backoff_after(failures: int) -> float:
     """The reporting delay in seconds after this many consecutive failures."""
-    return min(FIRST_PAUSE_S * 2.0 ** min(failures - 1, 10), LONGEST_PAUSE_S)
+    return min(MIN_BACKOFF_S * 2.0 ** min(failures - 1, 10), MAX_BACKOFF_S)
 
 
-class _Member:
+class _TransferState:
     """The transfer state of one member."""
 
-    __slots__ = ("began_at", "duration_s", "failures", "failures_in_a_row", "process", "successes", "timer")
+    __slots__ = ("consecutive_failures", "duration_s", "failures", "process", "started_at", "successes", "timer")
 
     def __init__(self) -> None:
         self.process: ChildProcess | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.began_at = 0.0
-        self.failures_in_a_row = 0
+        self.started_at = 0.0
+        self.consecutive_failures = 0
         self.successes = 0
         self.failures = 0
         self.duration_s: Histogram = histogram("etcd_network_snapshot_send_total_duration_seconds")
@@ -66,21 +66,21 @@ class SenderPool:
         self._on_sent = on_sent
         self._log = log
         self._logger = logger
-        self._members: dict[int, _Member] = {}
+        self._members: dict[int, _TransferState] = {}
         self._watched: set[ChildProcess] = set()  # includes killed processes that have not exited yet
 
     def send(self, message: Message, path: str) -> None:
         """Starts a sender (3 ms), silently killing any earlier one for the same member."""
         to = message.to
         self.stop(to)
-        member = self._members.setdefault(to, _Member())
-        member.began_at = time.monotonic()
+        member = self._members.setdefault(to, _TransferState())
+        member.started_at = time.monotonic()
         in_flight = sum(other.process is not None for other in self._members.values())
         if in_flight >= PROCESSES_MAX:
             self._logger.warn("snapshot delayed by other transfers", remote_peer_id=f"{to:x}", under_way=in_flight)
-            self._ended(to, False)
+            self._on_finished(to, False)
             return
-        order = SendJob(
+        job = SendJob(
             parent_pid=os.getpid(),
             member=to,
             urls=tuple(self._urls(to)),
@@ -90,12 +90,12 @@ class SenderPool:
             message=b"".join(encode([message])),
             log=self._log,
         )
-        process = ChildProcess(main, (order,), "kvorum-snapshot")
+        process = ChildProcess(main, (job,), "kvorum-snapshot")
         try:
             process.start()
         except OSError as error:  # temporarily out of processes or memory
             self._logger.warn("cannot send a snapshot", remote_peer_id=f"{to:x}", error=str(error))
-            self._ended(to, False)
+            self._on_finished(to, False)
             return
         member.process = process
         self._watched.add(process)
@@ -114,7 +114,6 @@ class SenderPool:
             member.process = None
 
     def stop_all(self) -> None:
-        """Cancels all transfers."""
         for to in self._members:
             self.stop(to)
 
@@ -122,10 +121,9 @@ class SenderPool:
         """Kills all senders and waits for them."""
         self.stop_all()
         for process in list(self._watched):
-            self._join(process)
+            self._reap(process)
 
-    def figures(self) -> MetricValues:
-        """The metrics of sent snapshots."""
+    def metrics(self) -> MetricValues:
         members = [(f"{to:x}", member) for to, member in self._members.items()]
         return {
             "etcd_network_snapshot_send_inflights_total": [
@@ -139,16 +137,16 @@ class SenderPool:
         }
 
     def _on_exit(self, to: int, process: ChildProcess) -> None:
-        status = self._join(process)
+        status = self._reap(process)
         member = self._members[to]
         if member.process is not process:
             return
         member.process = None
         if status is not None and status < 0:
             self._logger.warn("a snapshot sender process was killed", remote_peer_id=f"{to:x}", signal=-status)
-        self._ended(to, status == 0)
+        self._on_finished(to, status == 0)
 
-    def _join(self, process: ChildProcess) -> int | None:
+    def _reap(self, process: ChildProcess) -> int | None:
         """Reaps a process that has exited or was killed."""
         self._watched.discard(process)
         self._loop.remove_reader(process.sentinel)
@@ -157,19 +155,19 @@ class SenderPool:
         process.close()
         return status
 
-    def _ended(self, to: int, ok: bool) -> None:
+    def _on_finished(self, to: int, ok: bool) -> None:
         member = self._members[to]
-        pause_s = 0.0
+        backoff_s = 0.0
         if ok:
             member.successes += 1
-            member.failures_in_a_row = 0
-            member.duration_s.observe(time.monotonic() - member.began_at)
+            member.consecutive_failures = 0
+            member.duration_s.observe(time.monotonic() - member.started_at)
         else:
             member.failures += 1
-            member.failures_in_a_row += 1
-            pause_s = pause_after(member.failures_in_a_row)
-        member.timer = self._loop.call_later(pause_s, self._tell, to, ok)
+            member.consecutive_failures += 1
+            backoff_s = backoff_after(member.consecutive_failures)
+        member.timer = self._loop.call_later(backoff_s, self._report, to, ok)
 
-    def _tell(self, to: int, ok: bool) -> None:
+    def _report(self, to: int, ok: bool) -> None:
         self._members[to].timer = None
         self._on_sent(to, ok)

@@ -20,7 +20,7 @@ class DiskFull(Exception):
     """There is not enough disk space for the snapshot."""
 
 
-class Damaged(Exception):
+class CorruptFile(Exception):
     """A received file differs from the sender's."""
 
 
@@ -35,7 +35,7 @@ class Spool:
         self._files = files
         self._fsync_s = fsync_s
         self._fd = -1
-        self._number = -1  # of the file that is open
+        self._file_number = -1  # of the file that is open
         self._crc = 0
         self._completed = 0  # files
         self._failed = False
@@ -56,10 +56,10 @@ class Spool:
         After an error, queued chunks are not written and raise Damaged.
         """
         if self._failed:
-            raise Damaged("an earlier chunk could not be written")
+            raise CorruptFile("an earlier chunk could not be written")
         self._failed = True  # until it is written
-        number, offset = chunk.place
-        self._open(number)
+        number, offset = chunk.position
+        self._advance_to(number)
         view = memoryview(chunk.data)
         while view:
             written = os.pwrite(self._fd, view, offset)
@@ -67,18 +67,18 @@ class Spool:
             offset += written
         self._crc = checksum(chunk.data, self._crc)
         if offset == self._header.files[number].size_bytes:
-            self._complete()
+            self._complete_file()
         self._failed = False
 
     def finish(self) -> None:
         """Syncs the complete snapshot and renames it. Raises Damaged and OSError."""
         if not self._failed:
-            self._open(len(self._header.files))
+            self._advance_to(len(self._header.files))
         if self._completed != len(self._header.files):
-            raise Damaged("not all chunks could be written")
+            raise CorruptFile("not all chunks could be written")
         accept(self._snap_path, self._index, self._files)
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Discards the snapshot. Raises OSError."""
         if self._fd >= 0:
             os.close(self._fd)
@@ -91,24 +91,24 @@ class Spool:
             refuse(self._snap_path, self._index, self._files)
         self._files.remove(self.directory)
 
-    def _open(self, number: int) -> None:
+    def _advance_to(self, number: int) -> None:
         """Advances to this file, creating any empty files before it."""
-        while self._number < number:
-            self._number += 1
+        while self._file_number < number:
+            self._file_number += 1
             self._crc = 0
-            if self._number < len(self._header.files):
-                path = f"{self.directory}/{self._header.files[self._number].name}"
+            if self._file_number < len(self._header.files):
+                path = f"{self.directory}/{self._header.files[self._file_number].name}"
                 self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-                if not self._header.files[self._number].size_bytes:
-                    self._complete()
+                if not self._header.files[self._file_number].size_bytes:
+                    self._complete_file()
 
-    def _complete(self) -> None:
-        file = self._header.files[self._number]
+    def _complete_file(self) -> None:
+        file = self._header.files[self._file_number]
         if self._crc != file.checksum:
-            raise Damaged(f"{file.name} has checksum {self._crc:08x}, expected {file.checksum:08x}")
-        began = time.monotonic()
+            raise CorruptFile(f"{file.name} has checksum {self._crc:08x}, expected {file.checksum:08x}")
+        started = time.monotonic()
         os.fsync(self._fd)
-        self._fsync_s.observe(time.monotonic() - began)
+        self._fsync_s.observe(time.monotonic() - started)
         self._completed += 1
         os.close(self._fd)
         self._fd = -1

@@ -6,8 +6,8 @@ The sender writes a HEADER that lists all files, then the chunks of each file in
 | | per file: 8 size, 4 CRC-32C, 1 length of the name, the name |
 | CHUNK | 1 kind, 3 padding, 4 number of the file, 8 offset in it, 4 CRC-32C of the data, 4 padding; the data |
 
-The receiver responds with one PLACE (1 kind, 3 padding, 4 file number, 8 offset): the position to resume from after an
-interrupted stream. Status OK means that the snapshot is durable. A status in `FINAL` is permanent; others are retried.
+The receiver responds with one POSITION (1 kind, 3 padding, 4 file number, 8 offset): the position to resume from after an
+interrupted stream. Status OK means that the snapshot is durable. A status in `PERMANENT_CODES` is permanent; others are retried.
 """
 
 from __future__ import annotations
@@ -36,16 +36,18 @@ FILES_MAX: Final = 10_000
 HEADER_MAX_BYTES: Final = 1024 * KIB
 SIZE_MAX_BYTES: Final = 1 << 50
 
-FINAL: Final = frozenset((Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED, Code.RESOURCE_EXHAUSTED))
+PERMANENT_CODES: Final = frozenset(
+    (Code.FAILED_PRECONDITION, Code.INVALID_ARGUMENT, Code.UNIMPLEMENTED, Code.RESOURCE_EXHAUSTED)
+)
 
 HEADER_KIND: Final = 1
 CHUNK_KIND: Final = 2
-PLACE_KIND: Final = 3
+POSITION_KIND: Final = 3
 
 _HEADER: Final = struct.Struct("<B3xII4x")
 _FILE: Final = struct.Struct("<QIB")
 _CHUNK: Final = struct.Struct("<B3xIQI4x")
-_PLACE: Final = struct.Struct("<B3xIQ")
+_POSITION: Final = struct.Struct("<B3xIQ")
 
 CHUNK_HEAD_BYTES: Final = _CHUNK.size
 
@@ -76,7 +78,7 @@ class FilePosition(NamedTuple):
 class Chunk(NamedTuple):
     """Data of one file, its checksum verified."""
 
-    place: FilePosition
+    position: FilePosition
     data: bytes
 
 
@@ -91,9 +93,9 @@ class Header:
     def size_bytes(self) -> int:
         return sum(file.size_bytes for file in self.files)
 
-    def skip_empty(self, place: FilePosition) -> FilePosition:
-        """The position of the next byte at or after `place`."""
-        number, offset = place
+    def skip_empty(self, position: FilePosition) -> FilePosition:
+        """The position of the next byte at or after `position`."""
+        number, offset = position
         while number < len(self.files) and offset == self.files[number].size_bytes:
             number, offset = number + 1, 0
         return FilePosition(number, offset)
@@ -104,14 +106,14 @@ class Header:
         return FilePosition(len(self.files), 0)
 
 
-def is_name(name: str) -> bool:
+def is_database_file(name: str) -> bool:
     """Whether this is a database file name. Other files in a checkpoint are not sent."""
     return _NAME.fullmatch(name) is not None
 
 
-def checksum(data: bytes, before: int = 0) -> int:
-    """Extends the CRC-32C `before` with `data`."""
-    crc: int = extend(before, data)
+def checksum(data: bytes, previous: int = 0) -> int:
+    """Extends the CRC-32C `previous` with `data`."""
+    crc: int = extend(previous, data)
     return crc
 
 
@@ -128,9 +130,9 @@ def decode_header(data: bytes) -> Header:
     if not _HEADER.size <= len(data) <= HEADER_MAX_BYTES or data[0] != HEADER_KIND:
         raise Malformed("the snapshot does not start with a header")
     _, count, message_bytes = _HEADER.unpack_from(data)
-    at = _HEADER.size + message_bytes
+    offset = _HEADER.size + message_bytes
     try:
-        messages = decode(data[_HEADER.size : at])
+        messages = decode(data[_HEADER.size : offset])
     except ValueError as error:
         raise Malformed(str(error)) from None
     if len(messages) != 1 or messages[0].type is not MessageType.SNAP or messages[0].snapshot is None:
@@ -139,16 +141,16 @@ def decode_header(data: bytes) -> Header:
         raise Malformed(f"invalid snapshot file count {count}")
     files: list[CheckpointFile] = []
     for _ in range(count):
-        if at + _FILE.size > len(data):
+        if offset + _FILE.size > len(data):
             raise Malformed("truncated snapshot header")
-        size_bytes, crc, name_bytes = _FILE.unpack_from(data, at)
-        at += _FILE.size
-        name = data[at : at + name_bytes].decode("ascii", "replace")
-        at += name_bytes
-        if not is_name(name):
+        size_bytes, crc, name_bytes = _FILE.unpack_from(data, offset)
+        offset += _FILE.size
+        name = data[offset : offset + name_bytes].decode("ascii", "replace")
+        offset += name_bytes
+        if not is_database_file(name):
             raise Malformed(f"invalid snapshot file name {ascii(name)[:60]}")
         files.append(CheckpointFile(name, size_bytes, crc))
-    if at != len(data):
+    if offset != len(data):
         raise Malformed("invalid snapshot header length")
     if len({file.name for file in files}) != count:
         raise Malformed("duplicate snapshot file name")
@@ -157,8 +159,8 @@ def decode_header(data: bytes) -> Header:
     return Header(messages[0], tuple(files))
 
 
-def encode_chunk(place: FilePosition, data: bytes) -> bytes:
-    return _CHUNK.pack(CHUNK_KIND, place.file, place.offset, checksum(data)) + data
+def encode_chunk(position: FilePosition, data: bytes) -> bytes:
+    return _CHUNK.pack(CHUNK_KIND, position.file, position.offset, checksum(data)) + data
 
 
 def decode_chunk(message: bytes, expected: FilePosition, header: Header) -> Chunk | None:
@@ -166,24 +168,24 @@ def decode_chunk(message: bytes, expected: FilePosition, header: Header) -> Chun
     if len(message) <= _CHUNK.size or message[0] != CHUNK_KIND or len(message) > _CHUNK.size + CHUNK_MAX_BYTES:
         raise Malformed("malformed snapshot chunk")
     _, number, offset, crc = _CHUNK.unpack_from(message)
-    place = FilePosition(number, offset)
-    if place != expected or number == len(header.files):
+    position = FilePosition(number, offset)
+    if position != expected or number == len(header.files):
         raise Malformed(f"received a chunk of file {number} at offset {offset}, expected {tuple(expected)}")
     data = message[_CHUNK.size :]
     if offset + len(data) > header.files[number].size_bytes:
         raise Malformed(f"a chunk beyond the end of file {number}")
-    return Chunk(place, data) if checksum(data) == crc else None
+    return Chunk(position, data) if checksum(data) == crc else None
 
 
-def encode_place(place: FilePosition) -> bytes:
-    return _PLACE.pack(PLACE_KIND, place.file, place.offset)
+def encode_position(position: FilePosition) -> bytes:
+    return _POSITION.pack(POSITION_KIND, position.file, position.offset)
 
 
-def decode_place(message: bytes, files: tuple[CheckpointFile, ...]) -> FilePosition:
+def decode_position(message: bytes, files: tuple[CheckpointFile, ...]) -> FilePosition:
     """Decodes the resume position. Raises Malformed if it is outside the snapshot."""
-    if len(message) != _PLACE.size or message[0] != PLACE_KIND:
+    if len(message) != _POSITION.size or message[0] != POSITION_KIND:
         raise Malformed("malformed snapshot position")
-    _, number, offset = _PLACE.unpack(message)
+    _, number, offset = _POSITION.unpack(message)
     if number > len(files) or offset > (files[number].size_bytes if number < len(files) else 0):
         raise Malformed(f"position outside the snapshot: file {number}, offset {offset}")
     return FilePosition(number, offset)

@@ -20,19 +20,19 @@ if _sync_file_range is not None:
     _sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
-def keep_names(directory: Path) -> None:
+def sync_directory_tree(directory: Path) -> None:
     """Makes a directory and its entries survive a power failure.
 
     Syncs it and its ancestors up to the mount point, since their creator may have crashed before doing so. Raises
     OSError.
     """
     flags = os.O_DIRECTORY | os.O_CLOEXEC
-    place = os.open(directory, os.O_PATH | flags)
+    current_fd = os.open(directory, os.O_PATH | flags)
     try:
-        status = os.fstat(place)
+        status = os.fstat(current_fd)
         while True:
             try:
-                fd = os.open(".", os.O_RDONLY | flags, dir_fd=place)
+                fd = os.open(".", os.O_RDONLY | flags, dir_fd=current_fd)
             except PermissionError:
                 pass  # not created by this user
             else:
@@ -42,16 +42,16 @@ def keep_names(directory: Path) -> None:
                     os.close(fd)
             # Follow "..", because the path may contain symbolic links, including those of /proc.
             try:
-                above = os.open("..", os.O_PATH | flags, dir_fd=place)
+                parent_fd = os.open("..", os.O_PATH | flags, dir_fd=current_fd)
             except PermissionError:
                 return
-            os.close(place)
-            place = above
-            before, status = status, os.fstat(place)
-            if status.st_dev != before.st_dev or status.st_ino == before.st_ino:
+            os.close(current_fd)
+            current_fd = parent_fd
+            previous, status = status, os.fstat(current_fd)
+            if status.st_dev != previous.st_dev or status.st_ino == previous.st_ino:
                 return
     finally:
-        os.close(place)
+        os.close(current_fd)
 
 
 class DiskFile:
@@ -71,10 +71,12 @@ class DiskFile:
         if len(data) == length or not data:
             return data
         chunks = [data]  # the kernel can return a short read (2 GiB at most) before the end of the file
-        got = len(data)
-        while got < length and (data := self._call(os.pread, self._fd, length - got, offset + got)):
+        read_bytes = len(data)
+        while read_bytes < length and (
+            data := self._call(os.pread, self._fd, length - read_bytes, offset + read_bytes)
+        ):
             chunks.append(data)
-            got += len(data)
+            read_bytes += len(data)
         return b"".join(chunks)
 
     def write(self, offset: int, parts: Sequence[bytes]) -> None:
@@ -109,7 +111,7 @@ class DiskFile:
     def sync(self) -> None:
         self._call(os.fdatasync, self._fd)
 
-    def forget(self) -> None:
+    def drop_cache(self) -> None:
         os.posix_fadvise(self._fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:

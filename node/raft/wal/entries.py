@@ -80,18 +80,18 @@ class EntryIndex:
         self.last_index = max(index - 1, self.boundary_index)
         self.last_term = self._run_terms[-1] if starts else self.boundary_term
 
-    def forget_before(self, sequence: int) -> None:
+    def discard_before(self, sequence: int) -> None:
         """The segments before `sequence` are gone, and their entries with them."""
         spans = self._spans
-        gone = 0
-        while gone < len(spans) and spans[gone].sequence < sequence:
-            gone += 1
-        if not gone:
+        removed = 0
+        while removed < len(spans) and spans[removed].sequence < sequence:
+            removed += 1
+        if not removed:
             return
-        boundary = spans[gone - 1].end - 1
+        boundary = spans[removed - 1].end - 1
         term = self.term_of(boundary)
         assert term is not None
-        del spans[:gone]
+        del spans[:removed]
         self.boundary_index, self.boundary_term = boundary, term
         run = bisect_right(self._run_starts, boundary + 1) - 1
         if boundary == self.last_index:
@@ -160,13 +160,11 @@ class EntryCache:
         self._size_bytes = size
 
     def clear(self) -> None:
-        """Forget every entry."""
         self._entries.clear()
         self._size_bytes = 0
         self.first_index = self.next_index = 0
 
-    def forget_before(self, index: int) -> None:
-        """Forget the entries below `index`."""
+    def discard_before(self, index: int) -> None:
         end = min(index, self.next_index)
         for oldest in range(self.first_index, end):
             self._size_bytes -= len(self._entries.pop(oldest)[3]) + _ENTRY_OVERHEAD_BYTES

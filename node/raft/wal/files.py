@@ -31,8 +31,9 @@ class File(Protocol):
     def sync(self) -> None:
         """Return when the content and the length are on disk."""
 
-    def forget(self) -> None:
-        """Drops cached pages that were synced or failed to sync. Required after a failed sync: see `log._keep`."""
+    def drop_cache(self) -> None:
+        """Drops cached pages that were synced or failed to sync. Required after a failed sync: see
+        `log._rewrite_durably`."""
 
     def close(self) -> None:
         """Closes the file."""

@@ -14,7 +14,7 @@ from kvorum.node.raft.core.messages import Entry, HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
 from kvorum.node.raft.wal.errors import NO_SPACE, Compacted, LogDamaged, LogError, LogFailed, LogFull
 from kvorum.node.raft.wal.files import Directory, File
-from kvorum.node.raft.wal.newest import Newest, check_newest, find_newest, record_newest
+from kvorum.node.raft.wal.newest import NewestSegment, check_newest, find_newest, record_newest
 from kvorum.node.raft.wal.record import (
     ENTRY_FIXED_BYTES,
     HEADER_BYTES,
@@ -28,7 +28,7 @@ from kvorum.node.raft.wal.record import (
     payload_at,
     record_size,
 )
-from kvorum.node.raft.wal.replay import NO_SNAPSHOT, Replay, place_snapshot
+from kvorum.node.raft.wal.replay import NO_SNAPSHOT, Replay, reset_unless_matching
 from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES, encode_head, segment_name, segments_among
 
 CACHE_BYTES: Final = 64 << 20
@@ -55,7 +55,7 @@ class _Segment:
         self.file = file
 
 
-def holds_log(directory: Directory) -> bool:
+def contains_wal(directory: Directory) -> bool:
     """Whether the directory contains a WAL."""
     names = directory.names()
     return bool(segments_among(names) or find_newest(names))
@@ -64,8 +64,8 @@ def holds_log(directory: Directory) -> bool:
 class WriteAheadLog:
     """An open WAL, obtained from `create` or `open`.
 
-    `metadata` comes from `create`. `hard_state` and `snapshot` are the latest appended. `torn` is the tail that `open`
-    truncated, if any. `ignored` lists the files that are not segments.
+    `metadata` comes from `create`. `hard_state` and `snapshot` are the latest appended. `torn_tail` is the tail that
+    `open` truncated, if any. `ignored_files` lists the files that are not segments.
     """
 
     def __init__(
@@ -82,8 +82,8 @@ class WriteAheadLog:
         self._cache: EntryCache = replay.cache
         self._chain = replay.chain
         self._segments = segments
-        self.torn: TornTail | None = None
-        self.ignored: tuple[str, ...] = ()
+        self.torn_tail: TornTail | None = None
+        self.ignored_files: tuple[str, ...] = ()
         # Tuples are replaced as a whole, so that helper threads read consistent pairs.
         self._tail = (segments[-1], end)
         self._synced = (segments[-1].sequence, end)
@@ -114,16 +114,16 @@ class WriteAheadLog:
         `metadata` identifies the member; the log starts after `snapshot`. Without `fsync` (`--unsafe-no-fsync`) nothing
         is ever synced, and a machine crash can lose or corrupt the WAL. Raises LogFull and OSError.
         """
-        if holds_log(directory):
+        if contains_wal(directory):
             raise LogError("the directory already contains a WAL")
         replay = Replay(cache_bytes)
         replay.metadata = metadata
         replay.snapshot = snapshot
-        place_snapshot(replay.entries, snapshot)
+        reset_unless_matching(replay.entries, snapshot)
         first_index = snapshot.index + 1
         head, replay.chain = encode_head(0, first_index, snapshot.term, 0, metadata, replay.hard_state, snapshot)
         file = _make_segment_file(directory, segment_bytes, fsync)
-        segment = _install(directory, file, head, 0, first_index, max(segment_bytes, len(head)), fsync)
+        segment = _install_segment(directory, file, head, 0, first_index, max(segment_bytes, len(head)), fsync)
         return cls(directory, replay, [segment], segment.head_end, segment_bytes, fsync)
 
     @classmethod
@@ -143,15 +143,15 @@ class WriteAheadLog:
         """
         names = directory.names()
         check_newest(names)
-        found = segments_among(names)
+        listed_segments = segments_among(names)
         newest = find_newest(names)
-        if not found:
+        if not listed_segments:
             raise LogError("the directory contains no WAL")
         replay = Replay(cache_bytes, newest)
         segments: list[_Segment] = []
         end = 0
         try:
-            for sequence, first_index, name in found:
+            for sequence, first_index, name in listed_segments:
                 file = directory.open(name)
                 segment = _Segment(name, sequence, first_index, 0, file.size(), file)
                 segments.append(segment)
@@ -159,14 +159,14 @@ class WriteAheadLog:
                     data = file.read(0, segment.capacity)
                 except OSError as error:
                     raise OSError(error.errno, error.strerror, name) from None
-                is_last = sequence == found[-1][0]
-                segment.head_end, end = replay.segment(name, sequence, first_index, data, last=is_last)
+                is_last = sequence == listed_segments[-1][0]
+                segment.head_end, end = replay.replay_segment(name, sequence, first_index, data, is_last=is_last)
             replay.finish()
             before_write(replay)
             last = segments[-1]
-            if replay.torn:
+            if replay.is_torn:
                 _truncate(directory, last, end, fsync)
-            if replay.torn or last.capacity < segment_bytes:
+            if replay.is_torn or last.capacity < segment_bytes:
                 try:
                     last.file.allocate(segment_bytes)
                     last.capacity = max(last.file.size(), segment_bytes)
@@ -175,9 +175,9 @@ class WriteAheadLog:
                         raise
                     last.capacity = end  # the next append needs a new segment and reports a full disk
             if fsync:
-                _keep(last.file, data, replay.synced_offset, end, last.capacity)
+                _rewrite_durably(last.file, data, replay.synced_offset, end, last.capacity)
                 directory.sync()
-            record_newest(directory, Newest(last.name, last.capacity), fsync)
+            record_newest(directory, NewestSegment(last.name, last.capacity), fsync)
         except BaseException as error:
             for segment in segments:
                 segment.file.close()
@@ -185,10 +185,10 @@ class WriteAheadLog:
                 raise LogFull(f"{segments[-1].name}: {error}") from error
             raise
         log = cls(directory, replay, segments, end, segment_bytes, fsync)
-        if replay.torn:
-            log.torn = TornTail(last.name, end)
+        if replay.is_torn:
+            log.torn_tail = TornTail(last.name, end)
         known = {segment.name for segment in segments} | {NEXT_SEGMENT_NAME, newest.name if newest else ""}
-        log.ignored = tuple(sorted(set(names) - known))
+        log.ignored_files = tuple(sorted(set(names) - known))
         return log
 
     @property
@@ -233,7 +233,7 @@ class WriteAheadLog:
             parts.append(record)
             end += len(record)
         if end > segment.capacity:
-            self._cut(end - begin)
+            self._cut_segment(end - begin)
             return self.append(entries, hard_state, begin_sync=begin_sync)
         self._write(segment, begin, parts)
         if begin_sync and self._fsync:
@@ -262,13 +262,13 @@ class WriteAheadLog:
         segment, begin = self._tail
         payload = encode_snapshot(snapshot)
         if begin + record_size(len(payload)) > segment.capacity:
-            self._cut(record_size(len(payload)))
+            self._cut_segment(record_size(len(payload)))
             segment, begin = self._tail
         record, chain = encode(RecordType.SNAPSHOT, payload, self._chain, begin - self._synced_offset(segment))
         self._write(segment, begin, [record])
         self._chain = chain
         self.snapshot = snapshot
-        if place_snapshot(self._entries, snapshot):
+        if reset_unless_matching(self._entries, snapshot):
             self._cache.clear()
         end = begin + len(record)
         self._snapshot_at = (segment.sequence, end)
@@ -327,7 +327,7 @@ class WriteAheadLog:
         begin = span.offsets[low - span.first]
         end = begin
         while low + count < high:
-            end_next = self._end_of(segment, span.offsets, low + count - span.first)
+            end_next = self._record_end(segment, span.offsets, low + count - span.first)
             if count and end_next - begin > max_bytes:
                 break
             count, end = count + 1, end_next
@@ -349,11 +349,11 @@ class WriteAheadLog:
             result.append(entry)
         return result, max_bytes
 
-    def _end_of(self, segment: _Segment, offsets: Sequence[int], place: int) -> int:
-        if place + 1 < len(offsets):
-            return offsets[place + 1]
-        header = segment.file.read(offsets[place], HEADER_BYTES)
-        return offsets[place] + record_size(int.from_bytes(header[4:8], "little"))
+    def _record_end(self, segment: _Segment, offsets: Sequence[int], position: int) -> int:
+        if position + 1 < len(offsets):
+            return offsets[position + 1]
+        header = segment.file.read(offsets[position], HEADER_BYTES)
+        return offsets[position] + record_size(int.from_bytes(header[4:8], "little"))
 
     def excess_index(self, max_bytes: int, max_segments: int) -> int:
         """The index up to which `release` must go for the log to fit in `max_bytes`, or in `max_segments` segments if
@@ -384,8 +384,8 @@ class WriteAheadLog:
             names.append(segment.name)
         if names:
             self.lacks_space = False
-            self._entries.forget_before(segments[0].sequence)
-            self._cache.forget_before(self.first_index)
+            self._entries.discard_before(segments[0].sequence)
+            self._cache.discard_before(self.first_index)
         return names
 
     def remove_released(self) -> None:
@@ -471,8 +471,8 @@ class WriteAheadLog:
             try:
                 _truncate(self._directory, segment, offset, self._fsync)
                 segment.file.truncate(segment.capacity)
-            except OSError as second:
-                self._fail(f"{segment.name}: {error}; then {second}", error)
+            except OSError as cleanup_error:
+                self._fail(f"{segment.name}: {error}; then {cleanup_error}", error)
             if error.errno in NO_SPACE:
                 raise LogFull(f"{segment.name}: {error}") from error
             self._fail(f"{segment.name}: {error}", error)
@@ -488,7 +488,7 @@ class WriteAheadLog:
         self._failure = LogFailed(reason)
         raise self._failure from cause
 
-    def _cut(self, needed_bytes: int) -> None:
+    def _cut_segment(self, needed_bytes: int) -> None:
         """Switches to a new segment with space for at least `needed_bytes` of records."""
         segment, end = self._tail
         self._sync_file(segment.file, segment.name)
@@ -509,7 +509,7 @@ class WriteAheadLog:
             try:
                 if file is None:
                     file = self._allocate_segment()
-                new = _install(self._directory, file, head, sequence, first_index, capacity, self._fsync)
+                new = _install_segment(self._directory, file, head, sequence, first_index, capacity, self._fsync)
             except OSError as error:
                 self._fail(f"{NEXT_SEGMENT_NAME}: {error}", error)
         self._chain = chain
@@ -520,11 +520,11 @@ class WriteAheadLog:
 
 def _truncate(directory: Directory, segment: _Segment, size_bytes: int, fsync: bool) -> None:
     """Withdraws the recorded size first, so that the shorter file does not look like damage after a crash."""
-    record_newest(directory, Newest(segment.name, 0), fsync)
+    record_newest(directory, NewestSegment(segment.name, 0), fsync)
     segment.file.truncate(size_bytes)
 
 
-def _keep(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:
+def _rewrite_durably(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:
     """Makes `data[begin:end]`, as read from the file, durable and followed by zeros.
 
     It may never have been synced, or a sync may have failed. Linux then marks the pages clean, so no later sync writes
@@ -533,7 +533,7 @@ def _keep(file: File, data: bytes, begin: int, end: int, capacity: int) -> None:
     first.
     """
     file.sync()
-    file.forget()
+    file.drop_cache()
     zeros = bytes(min(-end % BLOCK_BYTES, capacity - end))
     file.write(begin, [data[begin:end], zeros])
     file.sync()
@@ -560,7 +560,7 @@ def _make_segment_file(directory: Directory, size_bytes: int, fsync: bool) -> Fi
     return file
 
 
-def _install(
+def _install_segment(
     directory: Directory, file: File, head: bytes, sequence: int, first_index: int, capacity: int, fsync: bool
 ) -> _Segment:
     """Durably turns the prepared file into a segment; closes it on failure.
@@ -576,7 +576,7 @@ def _install(
         directory.rename(NEXT_SEGMENT_NAME, name)
         if fsync:
             directory.sync()
-        record_newest(directory, Newest(name, capacity), fsync)
+        record_newest(directory, NewestSegment(name, capacity), fsync)
     except OSError as error:
         file.close()
         if error.errno in NO_SPACE and NEXT_SEGMENT_NAME in directory.names():

@@ -15,7 +15,7 @@ from kvorum.node.raft.wal.segment import parse_segment_name
 _NAME: Final = re.compile(r"newest-([0-9a-f]{16}-[0-9a-f]{16})-(0|[1-9][0-9]*)")
 
 
-class Newest(NamedTuple):
+class NewestSegment(NamedTuple):
     """A segment's file name and its minimum size."""
 
     segment: str
@@ -27,10 +27,10 @@ class Newest(NamedTuple):
         return f"newest-{self.segment.removesuffix('.wal')}-{self.size_bytes}"
 
 
-def find_newest(names: Collection[str]) -> Newest | None:
+def find_newest(names: Collection[str]) -> NewestSegment | None:
     """The record among a directory's file names."""
-    found = filter(None, map(_NAME.fullmatch, names))
-    return max((Newest(f"{match[1]}.wal", int(match[2])) for match in found), default=None)
+    matches = filter(None, map(_NAME.fullmatch, names))
+    return max((NewestSegment(f"{match[1]}.wal", int(match[2])) for match in matches), default=None)
 
 
 def check_newest(names: Collection[str]) -> None:
@@ -40,14 +40,14 @@ def check_newest(names: Collection[str]) -> None:
         raise LogDamaged(newest.segment, 0, "the newest segment is missing")
 
 
-def record_newest(directory: Directory, newest: Newest, fsync: bool) -> None:
+def record_newest(directory: Directory, newest: NewestSegment, fsync: bool) -> None:
     """Replaces the record. Raises OSError, except on a full disk: the WAL must stay usable there."""
-    before = find_newest(directory.names())
+    previous = find_newest(directory.names())
     try:
-        if before is None:
+        if previous is None:
             directory.create(newest.name).close()
-        elif before != newest:
-            directory.rename(before.name, newest.name)
+        elif previous != newest:
+            directory.rename(previous.name, newest.name)
         if fsync:
             directory.sync()
     except OSError as error:

@@ -20,6 +20,6 @@ def read_log(path: Path) -> Replay | None:
             data = (path / name).read_bytes()
         except OSError as error:
             raise OSError(error.errno, error.strerror, str(path / name)) from None
-        replay.segment(name, sequence, first_index, data, last=sequence == segments[-1][0])
+        replay.replay_segment(name, sequence, first_index, data, is_last=sequence == segments[-1][0])
     replay.finish()
     return replay

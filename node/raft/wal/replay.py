@@ -5,7 +5,7 @@ from typing import Final
 from kvorum.node.raft.core.messages import HardState
 from kvorum.node.raft.wal.entries import EntryCache, EntryIndex
 from kvorum.node.raft.wal.errors import LogDamaged
-from kvorum.node.raft.wal.newest import Newest
+from kvorum.node.raft.wal.newest import NewestSegment
 from kvorum.node.raft.wal.record import (
     Record,
     RecordReader,
@@ -18,13 +18,13 @@ from kvorum.node.raft.wal.record import (
     decode_snapshot,
     synced_before,
 )
-from kvorum.node.raft.wal.tail import TailEnd, ending
+from kvorum.node.raft.wal.tail import TailEnd, classify_tail
 
 NO_SNAPSHOT: Final = SnapshotRecord(0, 0, b"")
 NO_HARD_STATE: Final = HardState(0, 0, 0)
 
 
-def place_snapshot(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
+def reset_unless_matching(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
     """Restarts the log after a snapshot whose last entry it lacks. Returns whether the entries were dropped."""
     if snapshot.index < entries.boundary_index or entries.term_of(snapshot.index) == snapshot.term:
         return False
@@ -35,7 +35,7 @@ def place_snapshot(entries: EntryIndex, snapshot: SnapshotRecord) -> bool:
 class Replay:
     """The WAL state after the segments replayed so far, which must be given in order."""
 
-    def __init__(self, cache_bytes: int, newest: Newest | None = None) -> None:
+    def __init__(self, cache_bytes: int, newest: NewestSegment | None = None) -> None:
         self._newest = newest
         self.metadata = b""
         self.hard_state = NO_HARD_STATE
@@ -43,18 +43,20 @@ class Replay:
         self.entries = EntryIndex(0, 0)
         self.cache = EntryCache(cache_bytes)
         self.chain = 0
-        self.torn = False
+        self.is_torn = False
         self.synced_offset = 0
         """The offset up to which the last segment was durable, according to its records."""
         self._sequence: int | None = None
         self._name = ""
         self._head_types: list[int] = []
 
-    def segment(self, name: str, sequence: int, first_index: int, data: bytes, *, last: bool) -> tuple[int, int]:
+    def replay_segment(
+        self, name: str, sequence: int, first_index: int, data: bytes, *, is_last: bool
+    ) -> tuple[int, int]:
         """Replays one segment; `sequence` and `first_index` come from its name.
 
-        Returns the end offsets of its header and of its last valid record. Sets `torn` for a torn tail, which only the
-        last segment may have. Raises LogDamaged.
+        Returns the end offsets of its header and of its last valid record. Sets `is_torn` for a torn tail, which only
+        the last segment may have. Raises LogDamaged.
         """
         if self._sequence is not None and sequence != self._sequence + 1:
             raise LogDamaged(name, 0, f"preceding segment {self._sequence + 1} is missing")
@@ -67,21 +69,21 @@ class Replay:
             last_offset = record.offset
             try:
                 if self._head_types:
-                    self._head_record(record, previous is None, first_index)
+                    self._apply_head_record(record, previous is None, first_index)
                     continue
                 if not head_end:
                     head_end = record.offset
-                self._record(record)
+                self._apply_record(record)
             except ValueError as error:
                 raise LogDamaged(name, record.offset, str(error)) from None
         if self._head_types:
             raise LogDamaged(name, reader.offset, "incomplete segment header")
-        verdict = ending(data, reader.offset, reader.chain)
-        if verdict is TailEnd.DAMAGED or (verdict is TailEnd.TORN and not last):
+        verdict = classify_tail(data, reader.offset, reader.chain)
+        if verdict is TailEnd.DAMAGED or (verdict is TailEnd.TORN and not is_last):
             raise LogDamaged(name, reader.offset, "record checksum mismatch")
-        self.torn = verdict is TailEnd.TORN
+        self.is_torn = verdict is TailEnd.TORN
         newest = self._newest
-        ends_in_zeros = not self.torn and reader.offset < len(data)
+        ends_in_zeros = not self.is_torn and reader.offset < len(data)
         if newest is not None and newest.segment == name and len(data) < newest.size_bytes and not ends_in_zeros:
             raise LogDamaged(name, len(data), f"the file was truncated: it had {newest.size_bytes} bytes")
         self.chain = reader.chain
@@ -94,21 +96,21 @@ class Replay:
             reason = f"entries {self.snapshot.index + 1} to {self.entries.boundary_index} are missing"
             raise LogDamaged(self._name, 0, reason)
 
-    def _head_record(self, record: Record, is_first: bool, first_index: int) -> None:
+    def _apply_head_record(self, record: Record, is_first: bool, first_index: int) -> None:
         expected = self._head_types.pop(0)
         if record.type != expected:
             raise ValueError(f"found record type {record.type}, expected type {expected}")
         match expected:
             case RecordType.SEGMENT_HEAD:
-                self._segment_head(decode_segment_head(record.payload), is_first, first_index)
+                self._check_segment_head(decode_segment_head(record.payload), is_first, first_index)
             case RecordType.METADATA:
                 if not is_first and record.payload != self.metadata:
                     raise ValueError("another member's segment")
                 self.metadata = record.payload
             case _:
-                self._record(record)
+                self._apply_record(record)
 
-    def _segment_head(self, head: SegmentHead, is_first: bool, first_index: int) -> None:
+    def _check_segment_head(self, head: SegmentHead, is_first: bool, first_index: int) -> None:
         if head.sequence != self._sequence or head.first_index != first_index:
             raise ValueError(f"the header identifies the segment as {head.sequence:x}-{head.first_index:x}")
         if is_first:
@@ -118,7 +120,7 @@ class Replay:
         elif first_index != self.entries.last_index + 1:
             raise ValueError(f"entries {self.entries.last_index + 1} to {first_index - 1} are missing before it")
 
-    def _record(self, record: Record) -> None:
+    def _apply_record(self, record: Record) -> None:
         # In order of how often they occur.
         if record.type == RecordType.ENTRY:
             entry = decode_entry(record.payload)
@@ -136,7 +138,7 @@ class Replay:
             self.hard_state = decode_hard_state(record.payload)
         elif record.type == RecordType.SNAPSHOT:
             self.snapshot = decode_snapshot(record.payload)
-            if place_snapshot(self.entries, self.snapshot):
+            if reset_unless_matching(self.entries, self.snapshot):
                 self.cache.clear()
         else:
             raise ValueError(f"unexpected record type {record.type}")

@@ -32,7 +32,7 @@ class TailEnd(Enum):
     DAMAGED = "damage"
 
 
-def ending(data: bytes, offset: int, chain: int) -> TailEnd:
+def classify_tail(data: bytes, offset: int, chain: int) -> TailEnd:
     """Classifies `data` from `offset`, where no valid record starts. `chain` is the CRC up to there."""
     if _is_zero(data, offset, len(data)):
         return TailEnd.CLEAN
@@ -40,13 +40,13 @@ def ending(data: bytes, offset: int, chain: int) -> TailEnd:
     if header is None:
         # Only the header's extent is known. An unwritten sector is zero to its end.
         next_offset = offset
-        torn = offset + HEADER_BYTES > len(data) or _has_zero_sector(
+        is_torn = offset + HEADER_BYTES > len(data) or _has_zero_sector(
             data, offset, _sector_end(offset + HEADER_BYTES - 1)
         )
     else:
         next_offset = offset + record_size(header[1])
-        torn = next_offset > len(data) or _has_zero_sector(data, offset, next_offset)
-    return TailEnd.TORN if torn and not _synced_since(data, offset, next_offset) else TailEnd.DAMAGED
+        is_torn = next_offset > len(data) or _has_zero_sector(data, offset, next_offset)
+    return TailEnd.TORN if is_torn and not _was_synced(data, offset, next_offset) else TailEnd.DAMAGED
 
 
 def _sector_end(offset: int) -> int:
@@ -72,7 +72,7 @@ def _is_zero(data: bytes, begin: int, end: int) -> bool:
     return True
 
 
-def _synced_since(data: bytes, offset: int, next_offset: int) -> bool:
+def _was_synced(data: bytes, offset: int, next_offset: int) -> bool:
     """Whether a record at or after `next_offset` was written when `offset` was already durable.
 
     The length of the record at `offset` may be lost, so later records are found by pattern: each follows padding, and

@@ -95,7 +95,7 @@ def changed(
 
 
 def founding() -> Entry:
-    return 1, EntryType.FOUNDING, FOUNDING
+    return 1, EntryType.BOOTSTRAP, FOUNDING
 
 
 def frame(first_index: int, *entries: Entry) -> bytes:

@@ -157,7 +157,7 @@ def test_where_it_stands_and_who_belongs_to_the_cluster_are_its_first_words(memb
 
 def test_every_change_of_the_members_is_told_once(member: MemberUnderTest) -> None:
     founded = Founding(members=[Member(ID=MEMBER), Member(ID=OTHER)]).SerializeToString()
-    member.turn(member.entries((1, EntryType.FOUNDING, founded)))
+    member.turn(member.entries((1, EntryType.BOOTSTRAP, founded)))
     publish = Publish(member_id=OTHER, name="m2", client_urls=["http://127.0.0.1:1"], version="3.7.0")
     member.turn(member.entries(normal(batch(publish, member=OTHER))))
     member.put(b"a", first=2)

@@ -13,7 +13,7 @@ from tests.node.raft.simulated_disk import SimulatedDisk
 @pytest.fixture
 def waits_in_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Members with others wait for their disks in the thread that the test holds, though they are fast."""
-    monkeypatch.setattr(writer, "SMALL_BYTES", -1)
+    monkeypatch.setattr(writer, "MAX_INLINE_BYTES", -1)
 
 
 @pytest.fixture

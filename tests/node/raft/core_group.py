@@ -22,8 +22,8 @@ from kvorum.node.raft.core import (
     APPEND_THREAD,
     APPLY_THREAD,
     NO_LIMIT,
-    NOBODY,
-    ChangeRefused,
+    NO_MEMBER,
+    ChangeRejected,
     ConfState,
     Entry,
     EntryType,
@@ -87,8 +87,8 @@ class Group:
             disable_proposal_forwarding=random.random() < 0.2,
             step_down_on_removal=random.random() < 0.7,
             quiet_commits=random.random() < 0.7,
-            applies_at_once=random.random() < 0.5,
-            thrifty_reads=seed % 3 > 0,
+            applies_inline=random.random() < 0.5,
+            quorum_only_reads=seed % 3 > 0,
         )
         voters = random.sample(POOL, random.choice((1, 2, 3, 3, 3, 4, 5)))
         first = Snapshot(1, 1, ConfState(tuple(sorted(voters))))
@@ -225,7 +225,7 @@ class Group:
             if type_ != EntryType.NORMAL:
                 try:
                     state = member.node.apply_conf_change(decode_change(data))
-                except ChangeRefused as error:
+                except ChangeRejected as error:
                     self.say(f"  {error}")
                 self.observe(member)
             assert self.states.setdefault(index, state) == state, f"two configurations at {index}"
@@ -262,7 +262,7 @@ class Group:
                     member.apply_work.append(message)
                 else:
                     self.send(member, message)
-            if member.config.applies_at_once:
+            if member.config.applies_inline:
                 self.apply(member, ready.committed)
                 self.act(member, lambda node: node.applied(ready.committed))
             return
@@ -303,7 +303,7 @@ class Group:
         if message.to == member.id:
             member.local.append(message)
         else:
-            assert message.to != NOBODY
+            assert message.to != NO_MEMBER
             self.network.append(message)
 
     def deliver(self) -> None:

@@ -193,8 +193,8 @@ class TroubledGroup(Group):
         for member in self.running():
             raft = member.raft
             conf = raft.tracker.configuration
-            last = raft.raft_log.last()
-            if raft.promotable() and all(
+            last = raft.raft_log.last_term_and_index()
+            if raft.is_promotable() and all(
                 sum(self.votes_for(voter, last) for voter in voters) > len(voters) // 2
                 for voters in (conf.incoming, conf.outgoing)
                 if voters
@@ -205,7 +205,7 @@ class TroubledGroup(Group):
     def votes_for(self, voter: int, last: tuple[int, int]) -> bool:
         """Whether this member would vote for one whose log ends so."""
         member = self.members[voter]
-        return member.node is not None and last >= member.raft.raft_log.last()
+        return member.node is not None and last >= member.raft.raft_log.last_term_and_index()
 
     def run_who_belongs(self) -> None:
         """Start who is in the group, or in what one of those takes for the group. Stop the others."""

@@ -28,9 +28,9 @@ from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft.core import EntryType, Message
 from kvorum.node.raft.driver import Driver
-from kvorum.node.raft.start import METADATA, found
+from kvorum.node.raft.start import METADATA, write_bootstrap_entry
 from kvorum.node.raft.wal.errors import LogFull
-from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
+from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.pb.internal_pb2 import Founding, MemberChange, MembershipState
 from kvorum.pb.rpc_pb2 import Member, MoveLeaderRequest, PutRequest
 from tests.node.apply.entries import INCARNATION, MEMBER, batch
@@ -103,7 +103,7 @@ class Wire:
         cut = self._network.cut
         return 0.0 if member in self.members and not {self._member, member} & cut else None
 
-    def figures(self) -> MetricValues:
+    def metrics(self) -> MetricValues:
         return {}
 
 
@@ -115,13 +115,13 @@ class Received:
         self.refused: list[int] = []
         self.removed: list[str] = []
 
-    def decide(self, index: int) -> None:
+    def mark_for_install(self, index: int) -> None:
         self.decided.append(index)
 
-    def refuse(self, index: int) -> None:
+    def reject(self, index: int) -> None:
         self.refused.append(index)
 
-    def is_decided(self) -> bool:
+    def is_install_pending(self) -> bool:
         return bool(self.decided)
 
     def remove(self, path: str) -> None:
@@ -176,13 +176,13 @@ class RaftUnderTest:
         self.clock = clock or MonotonicClock()
         self.ended: list[str] = []
         directory = SimulatedDirectory(disk)
-        if holds_log(directory):
+        if contains_wal(directory):
             self.wal = WriteAheadLog.open(directory, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES)
         else:
             metadata = METADATA.pack(member, CLUSTER)
             self.wal = WriteAheadLog.create(directory, metadata, segment_bytes=SEGMENT_BYTES, cache_bytes=CACHE_BYTES)
         if members:
-            found(self.wal, founding(members))
+            write_bootstrap_entry(self.wal, founding(members))
         network = network or Network()
         self.disk_thread = HeldDisk(self.wal, self.clock)
         self.wire = Wire(network, member)
@@ -194,7 +194,7 @@ class RaftUnderTest:
             remotes=remotes or {},
             links=cast(Links, self.links),
             log=self.wal,
-            received=self.received,
+            received_snapshots=self.received,
             disk=self.disk_thread,
             transport=self.wire,
             now=self.clock,
@@ -227,7 +227,7 @@ class RaftUnderTest:
             while at < len(data):
                 index, term, type_, length = ENTRY_HEADER.unpack_from(data, at)
                 at += ENTRY_HEADER.size
-                if index <= self.driver._delivery.handed:  # else it came ahead of a disk that failed
+                if index <= self.driver._delivery.released_index:  # else it came ahead of a disk that failed
                     found.append((index, term, type_, data[at : at + length]))
                 at += length
         return sorted(found)

@@ -229,7 +229,7 @@ class SimulatedFile:
     def begin_sync(self, offset, length) -> None:
         """Any of what was written may be on disk already."""
 
-    def forget(self) -> None:
+    def drop_cache(self) -> None:
         self._inode.forget()
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ from kvorum.node.links.requests import Op, pack_batch, pack_record
 from kvorum.node.raft import batching, leadership, writer
 from kvorum.node.raft.core import Message, MessageType
 from kvorum.node.raft.cpu_pressure import CpuPressure
-from kvorum.node.raft.proposals import HeldBatch, Proposals
+from kvorum.node.raft.proposals import ProposalQueue, QueuedBatch
 from tests.node.apply.entries import MEMBER
 from tests.node.apply.shell import FRONT, MonotonicClock
 from tests.node.raft.driver_group import A, B, C, Group, data, proposal
@@ -18,14 +18,14 @@ from tests.node.raft.driver_group import A, B, C, Group, data, proposal
 
 @pytest.fixture
 def group(tmp_path, monkeypatch):
-    monkeypatch.setattr(writer, "SMALL_BYTES", 1 << 20)
+    monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 1 << 20)
     with closing(Group(tmp_path)) as group:
         yield group
 
 
 @pytest.mark.parametrize(("near_s", "interval_s", "entries"), [(0.001, 0, 2), (0, 0, 4), (0.001, 0.05, 4)])
 def test_proposals_wait_behind_a_recent_entry_if_the_quorum_is_near(group, monkeypatch, near_s, interval_s, entries):
-    monkeypatch.setattr(leadership, "NEAR_S", near_s)
+    monkeypatch.setattr(leadership, "NEAR_RTT_S", near_s)
     leader = group.elect(A)
     frames = [proposal(first=number) for number in range(4)]
     for frame in frames:
@@ -53,7 +53,7 @@ def test_inputs_of_one_iteration_share_an_entry(group):
 def test_a_tick_never_records_a_commit_index_over_an_entry_that_is_being_replaced(group, monkeypatch):
     group.elect(A)
     driver, wal = group[B].driver, group[B].wal
-    term, last = driver.standing
+    term, last = driver.term_and_commit
     driver.on_messages(A, [Message(MessageType.APP, B, A, term, term, last, last, entries=[(term, last + 1, 0, b"")])])
     driver._call_soon = Mock()
     entries = [(term + 1, last + 1, 0, b"")]
@@ -68,16 +68,16 @@ def test_the_wait_behind_an_entry_ends_by_a_timer_or_the_loss_of_a_follower(grou
     leader.driver._batching._call_later = call_later
     for number in (1, 2):
         leader.propose(proposal(first=number))
-    assert leader.driver._proposer.holds_any
+    assert leader.driver._proposer.has_queued
     delay_s, recheck = call_later.call_args.args
     assert delay_s == pytest.approx(batching.IN_FLIGHT_S)
     group.clock.now_s += 2 * delay_s
     recheck()
-    assert not leader.driver._proposer.holds_any
+    assert not leader.driver._proposer.has_queued
     leader.propose(proposal(first=3))
-    assert leader.driver._proposer.holds_any
+    assert leader.driver._proposer.has_queued
     leader.driver.on_unreachable(B)
-    assert not leader.driver._proposer.holds_any
+    assert not leader.driver._proposer.has_queued
 
 
 def test_batching_resumes_while_a_follower_stays_down(group):
@@ -102,14 +102,14 @@ def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
         for member in (B, C):
             group[member].driver.tick()
         group.settle()
-    successor = next(member for member in (B, C) if group[member].driver.leads)
+    successor = next(member for member in (B, C) if group[member].driver.is_leader)
     group.network.cut = set()
-    deposed.driver._work()
+    deposed.driver._process_ready()
     deposed.driver._call_soon = scheduled.append
     own = pack_batch(Process.APPLY, A, 1, 1, [pack_record(op, b"")])
     deposed.propose(unpack_frame(pack_frame(Process.APPLY, Kind.PROPOSALS, 0, own)))
     deposed.driver.on_messages(
-        successor, [Message(MessageType.HEARTBEAT, A, successor, group[successor].driver.standing[0])]
+        successor, [Message(MessageType.HEARTBEAT, A, successor, group[successor].driver.term_and_commit[0])]
     )
     scheduled.pop()()
     group.settle()
@@ -117,16 +117,16 @@ def test_a_deposed_leader_does_not_forward_its_lease_revokes(group, op):
 
 
 def held(count, size_bytes=1):
-    proposals = Proposals()
+    proposals = ProposalQueue()
     if count:
-        proposals.hold(HeldBatch(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
+        proposals.enqueue(QueuedBatch(0.0, 0, proposal(size_bytes, count=count).data[HEADER_BYTES:]))
     return proposals
 
 
 def committed(requests, *, is_cpu_short=True, earlier_origin=B):
     clock, call_later, wake = MonotonicClock(), Mock(), Mock()
     policy = batching.Batching(clock, lambda: True, lambda: is_cpu_short, call_later, wake)
-    policy.on_proposed(4, [HeldBatch(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
+    policy.on_proposed(4, [QueuedBatch(0.0, 0, pack_batch(FRONT, earlier_origin, 1, 1, []))])
     policy.on_proposed(5, list(held(requests)))
     clock.now_s += 1
     policy.on_commit(5, held(0))

@@ -80,7 +80,7 @@ def test_a_member_that_publishes_nothing_is_probed_on_each_connection(group):
     assert request(group, Op.USER_ADD) == [1]
     group.network.cut = set()
     group[C].driver.on_forward = lambda _sender, _payload: None  # it returns with a build that ignores the probe
-    group[A].driver._gate._connected_since = lambda _member: 1.0
+    group[A].driver._capability_gate._connected_since = lambda _member: 1.0
     group.tick()
     assert request(group, Op.USER_ADD) == []
     assert b"member c (mc, release 0.1.0)" in group[A].refusals()[0][2]

@@ -12,14 +12,14 @@ from kvorum.node.membership import Membership
 from kvorum.node.raft.changes import (
     HEALTHY_S,
     ChangeRequest,
-    Conditions,
-    Transfers,
-    asked,
+    ClusterView,
+    PendingTransfers,
+    check_change,
+    check_transfer,
     conf_change,
-    moved,
-    refusal,
-    refused,
-    transfer_refusal,
+    decode_requests,
+    error_reply,
+    transfer_success_reply,
 )
 from kvorum.node.raft.core.change import ChangeType
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
@@ -45,12 +45,12 @@ def surroundings(
     since: float = LONG_AGO,
     matches: dict[int, int] | None = None,
     strict: bool = True,
-) -> Conditions:
-    return Conditions(ME, members, dict.fromkeys(connected, since), matches or {}, NOW, strict)
+) -> ClusterView:
+    return ClusterView(ME, members, dict.fromkeys(connected, since), matches or {}, NOW, strict)
 
 
-def add(here: Conditions, *, learner: bool = False) -> Status | None:
-    return refusal(ADD, MemberChange(ID=NEW, isLearner=learner), here)
+def add(here: ClusterView, *, learner: bool = False) -> Status | None:
+    return check_change(ADD, MemberChange(ID=NEW, isLearner=learner), here)
 
 
 @pytest.mark.parametrize(
@@ -102,8 +102,8 @@ def test_M13_a_connection_counts_after_five_seconds() -> None:
     assert add(surroundings(members, [2], since=NOW - HEALTHY_S)) == errors.UNHEALTHY
 
 
-def remove(here: Conditions, member_id: int) -> Status | None:
-    return refusal(REMOVE, MemberChange(ID=member_id), here)
+def remove(here: ClusterView, member_id: int) -> Status | None:
+    return check_change(REMOVE, MemberChange(ID=member_id), here)
 
 
 def test_M15_a_removal_leaves_a_quorum_of_started_voters() -> None:
@@ -136,8 +136,8 @@ def test_M16_whether_a_member_is_known_shows_when_its_removal_is_executed() -> N
     assert remove(surroundings(membership(3), [2, 3]), NEW) is None
 
 
-def promote(here: Conditions, member_id: int) -> Status | None:
-    return refusal(PROMOTE, MemberChange(ID=member_id), here)
+def promote(here: ClusterView, member_id: int) -> Status | None:
+    return check_change(PROMOTE, MemberChange(ID=member_id), here)
 
 
 def test_M24_promotion_is_refused_for_progress_then_for_the_match_then_by_the_strict_rule() -> None:
@@ -159,7 +159,7 @@ def test_M23_only_the_leader_decides_about_a_promotion() -> None:
 
 
 def test_an_update_has_no_strict_rule() -> None:
-    assert refusal(UPDATE, MemberChange(ID=NEW), surroundings(membership(1, 2))) is None
+    assert check_change(UPDATE, MemberChange(ID=NEW), surroundings(membership(1, 2))) is None
 
 
 def test_an_added_member_votes_or_learns_and_the_batch_travels_along() -> None:
@@ -184,22 +184,22 @@ def test_a_frame_of_changes_is_read_one_by_one() -> None:
         for i, (op, body) in enumerate(zip([ADD, REMOVE], bodies, strict=True))
     ]
     frame = pack_frame(Process.FRONT + 1, Kind.CHANGES, 0, b"".join(packed))
-    assert list(asked(frame, HEADER_BYTES)) == [
+    assert list(decode_requests(frame, HEADER_BYTES)) == [
         ChangeRequest(Process.FRONT + 1, 40, ADD, bodies[0], packed[0]),
         ChangeRequest(Process.FRONT + 1, 41, REMOVE, bodies[1], packed[1]),
     ]
     with pytest.raises(AssertionError):
-        list(asked(pack_batch(Process.FRONT, ME, 7, 1, [pack_record(ADD, b"")] * 2)))
+        list(decode_requests(pack_batch(Process.FRONT, ME, 7, 1, [pack_record(ADD, b"")] * 2)))
 
 
 def test_MA24_M27_leadership_goes_from_the_leader_to_a_voter() -> None:
     members = membership(3, learners=1)
-    assert transfer_refusal(2, ME, 2, members) == errors.NOT_LEADER
-    assert transfer_refusal(NEW, ME, 0, members) == errors.NOT_LEADER
-    assert transfer_refusal(NEW, ME, ME, members) == errors.BAD_LEADER_TRANSFEREE
-    assert transfer_refusal(11, ME, ME, members) == errors.BAD_LEADER_TRANSFEREE
-    assert transfer_refusal(2, ME, ME, members) is None
-    assert transfer_refusal(ME, ME, ME, members) is None
+    assert check_transfer(2, ME, 2, members) == errors.NOT_LEADER
+    assert check_transfer(NEW, ME, 0, members) == errors.NOT_LEADER
+    assert check_transfer(NEW, ME, ME, members) == errors.BAD_LEADER_TRANSFEREE
+    assert check_transfer(11, ME, ME, members) == errors.BAD_LEADER_TRANSFEREE
+    assert check_transfer(2, ME, ME, members) is None
+    assert check_transfer(ME, ME, ME, members) is None
 
 
 def ask(sequence: int) -> ChangeRequest:
@@ -207,19 +207,22 @@ def ask(sequence: int) -> ChangeRequest:
 
 
 def test_MA24_MA25_a_transfer_ends_when_its_target_leads_or_at_its_deadline() -> None:
-    transfers = Transfers()
+    transfers = PendingTransfers()
     for sequence, (target, deadline) in enumerate([(2, 10.0), (3, 10.0), (2, 20.0), (3, 30.0)], 1):
         transfers.add_waiter(target, ask(sequence), deadline)
     assert transfers.on_leader(0) == []
-    assert transfers.on_leader(2) == [(Process.FRONT, moved(ask(1))), (Process.FRONT, moved(ask(3)))]
+    assert transfers.on_leader(2) == [
+        (Process.FRONT, transfer_success_reply(ask(1))),
+        (Process.FRONT, transfer_success_reply(ask(3))),
+    ]
     assert transfers.on_leader(2) == []
     assert transfers.expire(9.9) == []
     ((process, reply),) = transfers.expire(10.0)
     assert process == Process.FRONT
-    assert reply == refused(ask(2), errors.TIMEOUT_LEADER_TRANSFER)
+    assert reply == error_reply(ask(2), errors.TIMEOUT_LEADER_TRANSFER)
     assert len(transfers) == 1
     sequence, length, code = REPLY.unpack_from(reply)
     assert (sequence, code) == (2, Code.UNKNOWN)
     assert reply[REPLY.size :] == b"etcdserver: request timed out, leader transfer took too long"
     assert length == len(reply) - REPLY.size
-    assert REPLY.unpack(moved(ask(4))) == (4, 0, 0)  # MA24: no header
+    assert REPLY.unpack(transfer_success_reply(ask(4))) == (4, 0, 0)  # MA24: no header

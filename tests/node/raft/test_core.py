@@ -172,12 +172,12 @@ class TestInflights:
             if what == "free":
                 inflights.free_through(value)
                 model = [message for message in model if message[0] > value]
-            elif not inflights.full():
+            elif not inflights.is_full():
                 index += 1
                 inflights.add(index, value)
                 model.append((index, value))
             assert len(inflights) == len(model)
-            assert inflights.full() == (len(model) >= max_messages or sum(size for _, size in model) >= max_bytes)
+            assert inflights.is_full() == (len(model) >= max_messages or sum(size for _, size in model) >= max_bytes)
 
 
 class TestProgress:
@@ -245,7 +245,7 @@ class TestLog:
                 case "hand out":
                     part = log.unstable.next_entries()
                     storage.append(part)
-                    log.unstable.accept()
+                    log.unstable.accept_in_progress()
                     if part:
                         written.append(part)
                 case "write" if written:

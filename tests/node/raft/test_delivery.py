@@ -20,7 +20,7 @@ def test_an_apply_that_speaks_less_often_than_leaders_are_elected_does_not_stand
         delivery.start(0)
         for index in range(1, 100):
             log.append([entry(index)])
-            delivery.hand_out([entry(index)])
+            delivery.deliver([entry(index)])
             clock.now_s += PROGRESS_INTERVAL_S / 3
             assert not delivery.is_stalled(PROGRESS_INTERVAL_S / 2)
             if index % 3 == 0:

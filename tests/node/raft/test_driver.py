@@ -67,7 +67,7 @@ def raft(child: ChildContext, disk: SimulatedDisk) -> Iterator[RaftUnderTest]:
 def test_it_leads_as_soon_as_apply_says_where_it_stands(raft: RaftUnderTest) -> None:
     raft.start()
     (membership, empty) = raft.entries()
-    assert membership[:3] == (1, 1, EntryType.FOUNDING)
+    assert membership[:3] == (1, 1, EntryType.BOOTSTRAP)
     assert empty == (2, 2, EntryType.NORMAL, b"")
     for receiver in (Process.APPLY, FRONT):
         told = [LEADERSHIP.unpack_from(data, HEADER_BYTES) for data in raft.links.take(receiver, Kind.LEADERSHIP)]
@@ -158,7 +158,7 @@ def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wan
     raft.propose(proposal())
     last = raft.entries()[-1][0]
     raft.propose(proposal(first=2))
-    assert raft.driver.awaits_answers
+    assert raft.driver.awaits_replies
     raft.links.take(Process.APPLY, Kind.SYNCED)
 
     def lend(index: int, answers: bytes, *, is_awaited: bool = False) -> None:
@@ -175,7 +175,7 @@ def test_answers_that_apply_lends_are_passed_on_once_and_apply_is_told_if_it_wan
     for _ in range(2):
         lend(last + 1, b"said")
     assert [data[HEADER_BYTES:] for data in raft.links.take(FRONT, Kind.REPLIES)] == [b"said"]
-    assert not raft.driver.awaits_answers
+    assert not raft.driver.awaits_replies
     assert ask(last + 1) == ([], [SYNCED.pack(last + 1)])
 
     raft.propose(proposal(first=3))

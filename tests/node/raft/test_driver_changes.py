@@ -66,11 +66,11 @@ def test_changes_asked_for_at_once_are_made_one_after_the_other(group: Group) ->
 def test_a_change_waits_for_the_first_entry_of_a_new_leader_s_term(group: Group) -> None:
     group.elect(A)
     group.ask(A, Op.MOVE_LEADER, MoveLeaderRequest(targetID=B))
-    while not group[B].driver.leads:
+    while not group[B].driver.is_leader:
         group.network.deliver()
         for member in (A, C):
             group[member].disk_thread.finish()
-        if not group[B].driver.leads:
+        if not group[B].driver.is_leader:
             group[B].disk_thread.finish()
     group.ask(B, Op.MEMBER_UPDATE, MemberChange(ID=C, peerURLs=["http://127.0.0.1:9"]))
     group.settle()
@@ -81,7 +81,7 @@ def test_one_that_joins_goes_on_answering_members_that_the_log_s_beginning_does_
     remotes = {member: (url(member),) for member in (A, C, D)}
     joins = RaftUnderTest(group.child, SimulatedDisk(), member=B, members=(), remotes=remotes).start()
     assert set(joins.wire.members) == {A, C, D}
-    founding_entry = (1, 1, EntryType.FOUNDING, founding((A, C)))
+    founding_entry = (1, 1, EntryType.BOOTSTRAP, founding((A, C)))
     sent = Message(MessageType.APP, B, D, 5, entries=[founding_entry], commit=1)
     joins.driver.on_messages(D, [sent])
     joins.disk_thread.finish()

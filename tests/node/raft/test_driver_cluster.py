@@ -49,7 +49,7 @@ def test_founders_elect_one_of_them_and_all_tell_their_apply(group: Group) -> No
         term, lead, catch_up_to, solo = member.leadership()[-1]
         assert (lead, solo) == (leader, False)
         founding, first = member.entries()
-        assert founding[:3] == (1, 1, EntryType.FOUNDING)
+        assert founding[:3] == (1, 1, EntryType.BOOTSTRAP)
         assert first == (2, term, EntryType.NORMAL, b"")
         assert catch_up_to == 2, "what the quorum had committed when it was asked"
 
@@ -75,7 +75,7 @@ def test_an_entry_is_given_to_apply_where_it_is_on_disk_once_a_majority_has_it(g
 
 def test_for_little_the_loop_waits_itself_while_the_disk_is_fast(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = group.elect(A)
-    monkeypatch.setattr(writer, "SMALL_BYTES", 4 * KIB)
+    monkeypatch.setattr(writer, "MAX_INLINE_BYTES", 4 * KIB)
     leader.propose(proposal(first=1))
     assert not leader.disk_thread.waiting
     assert leader.entries() == [], "on one of three disks"
@@ -102,7 +102,7 @@ def test_for_little_the_loop_waits_itself_while_the_disk_is_fast(group: Group, m
     sync_takes(0.1)
     assert not loop_waits(), "that would be too long"
     assert loop_waits()
-    for _ in range(writer.SYNCS_KEPT):
+    for _ in range(writer.SYNC_SAMPLES):
         sync_takes(0.003)
     assert not loop_waits(), "it was never faster of late"
 
@@ -234,12 +234,12 @@ def test_a_leader_keeps_its_leadership_while_all_are_busy_with_the_same(group: G
     leader = group.elect(A)
     leader.propose(proposal())
     group.settle()
-    term, _ = leader.driver.standing
+    term, _ = leader.driver.term_and_commit
     group.tick(100, stalled=MEMBERS)
     group.tick(5, stalled=[A, C])
     group.tick(50)
-    assert leader.driver.leads
-    assert leader.driver.standing[0] == term
+    assert leader.driver.is_leader
+    assert leader.driver.term_and_commit[0] == term
 
 
 def test_a_leader_that_had_nothing_to_do_keeps_its_leadership_when_something_comes(group: Group) -> None:
@@ -328,7 +328,7 @@ def test_what_members_do_not_send_each_other_is_dropped(group: Group, payload: b
 
 def test_a_read_under_a_strange_context_is_answered_to_nobody(group: Group) -> None:
     group.elect(A)
-    term = group[B].driver.standing[0]
+    term = group[B].driver.term_and_commit[0]
     answer = Message(MessageType.READ_INDEX_RESP, B, A, term, index=1, entries=[(0, 0, EntryType.NORMAL, b"short")])
     group[B].driver.on_messages(A, [answer])
     assert not group[B].links.take(Process.APPLY, Kind.READ_INDEX)
@@ -381,7 +381,7 @@ def test_while_a_snapshot_is_recorded_apply_gets_nothing_of_the_log_that_it_repl
     behind.driver.on_messages(A, [Message(MessageType.APP, B, A, 2, 1, 1, entries=entries, commit=4)])
     while behind.disk_thread.finish():
         pass
-    assert behind.driver.standing == (2, 4)
+    assert behind.driver.term_and_commit == (2, 4)
     state = Membership.restore(founded(*MEMBERS).state())
     snapshot = Snapshot(100, 2, state.conf_state(), state.state().SerializeToString())
     behind.driver.on_snapshot_received(Message(MessageType.SNAP, B, A, 2, snapshot=snapshot))
@@ -405,7 +405,7 @@ ADDS_NOBODY = pack_batch(FRONT, B, INCARNATION, 77, [pack_record(Op.MEMBER_ADD, 
         (0, 0, EntryType.NORMAL, b"no batch at all, though it is long enough to hold the header of one"),
         (0, 0, EntryType.NORMAL, PUT[:-1]),
         (0, 0, EntryType.NORMAL, PUT + b"x"),
-        (0, 0, EntryType.FOUNDING, b""),
+        (0, 0, EntryType.BOOTSTRAP, b""),
         (0, 0, EntryType.CONF_CHANGE, b""),
         (0, 0, EntryType.CONF_CHANGE, b"no change"),
         (0, 0, EntryType.CONF_CHANGE, encode_change(ConfChange(((ChangeType.REMOVE, C),)))),
@@ -434,7 +434,7 @@ def test_what_is_to_be_said_while_there_is_no_room_for_the_log_is_bounded(group:
     assert follower.log.has("no disk space for the WAL")
     group.tick(300)
     writer = follower.driver._writer
-    assert sum(len(work.responses) for work in writer._work) < 300
+    assert sum(len(work.responses) for work in writer._blocked) < 300
     follower.disk.free_bytes = 1 << 30
     group.tick(20)
     assert follower.wal.last_index == group[A].wal.last_index
@@ -493,15 +493,15 @@ def test_where_nobody_has_room_for_the_log_the_leader_stays(group: Group) -> Non
 
 def test_a_stopping_leader_forwards_the_proposals_that_arrive_during_the_transfer(group: Group) -> None:
     leader = group.elect(A)
-    leader.driver.hand_over()
+    leader.driver.transfer_leadership()
     group[C].propose(proposal())
     for _ in range(100):
         group.network.deliver()
         for member in MEMBERS:
             group[member].disk_thread.finish()
-        if not leader.driver.handing_over:
+        if not leader.driver.is_transferring_leadership:
             break
-    assert not leader.driver.handing_over
+    assert not leader.driver.is_transferring_leadership
     del group.network.drivers[A]
     group.settle()
     assert len(data(group[C].entries())) == 1

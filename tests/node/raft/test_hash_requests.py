@@ -26,7 +26,7 @@ class Pair:
         self.told: list[PeerHash | Status] = []
 
     def ask(self, revision: int) -> None:
-        self.asks.ask(revision, self.told.append)
+        self.asks.request_hash(revision, self.told.append)
 
     def asked(self) -> list[tuple[int, int]]:
         """(sequence, revision) of what has arrived at apply."""
@@ -48,7 +48,7 @@ class Pair:
             assert self.apply.receive_control() == []  # credit is taken in, not returned
         self.apply.send(Process.RAFT, Kind.REPLIES, REPLY.pack(sequence, len(body), code) + body)
         wait_for(self.raft.data_fds)
-        assert self.asks.take(self.raft.receive()) == []
+        assert self.asks.consume_replies(self.raft.receive()) == []
 
 
 @pytest.fixture
@@ -82,6 +82,6 @@ def test_too_many_at_once_are_refused(pair: Pair) -> None:
 
 def test_other_frames_are_left(pair: Pair) -> None:
     frame = Frame(Process.FRONT, Kind.PROPOSALS, 0, 0, b"")
-    assert pair.asks.take([frame]) == [frame]
+    assert pair.asks.consume_replies([frame]) == [frame]
     pair.ask(0)
-    assert pair.asks.take([frame]) == [frame]
+    assert pair.asks.consume_replies([frame]) == [frame]

@@ -41,7 +41,7 @@ def test_leadership_moves_and_the_waiting_proposals_are_committed(group):
 
 @pytest.mark.parametrize("hung", [(B,), (A, B), (B, C), MEMBERS])
 def test_the_leader_stays_if_a_transfer_would_not_help(group, hung):
-    term, _ = group[A].driver.standing
+    term, _ = group[A].driver.term_and_commit
     hang(group, *hung)
     group[A].propose(proposal())
     group.tick(50)
@@ -49,7 +49,7 @@ def test_the_leader_stays_if_a_transfer_would_not_help(group, hung):
     group.tick(5)
     hang(group)
     group.tick(20)
-    assert (group.leader(), group[A].driver.standing[0]) == (A, term)
+    assert (group.leader(), group[A].driver.term_and_commit[0]) == (A, term)
     assert len(data(group[A].entries())) == 1
 
 
@@ -72,7 +72,7 @@ def test_the_watchdog_reports_a_stall_while_it_lasts():
         for elapsed_s, lines in ((1, 0), (3, 1), (4, 1), (9, 2)):
             watchdog.check(began + elapsed_s)
             assert len(log.lines) == lines
-        return watchdog.error(began + 9)
+        return watchdog.stall_error(began + 9)
 
     assert activity.call(fdatasync) == "WAL fdatasync has been blocked for 9.0 s"
     watchdog.check(time.monotonic() + 10)

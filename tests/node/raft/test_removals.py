@@ -18,7 +18,7 @@ from kvorum.node.raft.core import (
     Snapshot,
 )
 from kvorum.node.raft.core.messages import HardState
-from kvorum.node.raft.start import starting_state
+from kvorum.node.raft.start import initial_hard_state
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.internal_pb2 import MemberChange
@@ -66,7 +66,7 @@ def test_a_sole_voter_that_is_left_leads_after_a_loss_of_power_without_the_one_t
     assert leader.wire.removed == {B}, "it hears of it, and is gone"
     for seed in range(20):
         again = after_power_loss(two, A, Random(seed))
-        assert again.driver.leads
+        assert again.driver.is_leader
         again.stop()
 
 
@@ -76,13 +76,13 @@ def test_also_when_the_one_that_is_removed_led(two: Group) -> None:
     two.network.deliver()
     follower = two[B]
     assert follower.disk_thread.finish()
-    term, _ = follower.driver.standing
+    term, _ = follower.driver.term_and_commit
     heartbeat = Message(MessageType.HEARTBEAT, B, A, term, commit=follower.wal.last_index)
     follower.driver.on_messages(A, [heartbeat])
     assert follower.wire.removed == {A}
     for seed in range(20):
         again = after_power_loss(two, B, Random(seed))
-        assert again.driver.leads
+        assert again.driver.is_leader
         again.stop()
 
 
@@ -117,7 +117,7 @@ def test_of_two_voters_the_removed_one_goes_when_the_other_one_says_so(two: Grou
     assert not two[B].driver.membership.is_removed(A)
     two.network.cut = set()
     two.tick(30)
-    assert two[B].driver.leads
+    assert two[B].driver.is_leader
     assert two[B].wire.removed == {A}
     leader.driver.on_removed()
     assert "permanently removed" in leader.ended[0]
@@ -179,6 +179,6 @@ def test_all_changes_in_the_log_but_the_last_are_committed(
 ) -> None:
     """A leader had applied each of them when it proposed the next one."""
     with WriteAheadLog.create(SimulatedDirectory(SimulatedDisk()), b"") as log:
-        log.append([(1, 1, EntryType.FOUNDING, b"")], HardState(1, 0, 1))
+        log.append([(1, 1, EntryType.BOOTSTRAP, b"")], HardState(1, 0, 1))
         log.append([(2, 2 + place, type_, b"x") for place, type_ in enumerate(types)], HardState(2, A, 1))
-        assert starting_state(log, known) == HardState(2, A, commit)
+        assert initial_hard_state(log, known) == HardState(2, A, commit)

@@ -102,7 +102,7 @@ def test_follower_without_space_for_a_snapshot_shrinks_its_wal(tmp_path):
     with closing(Group(tmp_path)) as group:
         group.elect(A)
         write_segments(group, 4)
-        group[C].tell(Kind.FLUSHED, FLUSHED.pack(group[C].driver.standing[1]))
+        group[C].tell(Kind.FLUSHED, FLUSHED.pack(group[C].driver.term_and_commit[1]))
         group[C].driver.on_snapshot_too_large()
         group.tick(2)
         assert group[C].wal.segment_count == 1

@@ -10,7 +10,7 @@ import pytest
 from kvorum.node.processes.child import ChildContext, Role
 from kvorum.node.raft import start
 from kvorum.node.raft.start import Stopped, open_log
-from kvorum.node.raft.wal.disk import DiskFile, keep_names
+from kvorum.node.raft.wal.disk import DiskFile, sync_directory_tree
 from tests.node.apply.shell import Lines, child_context
 
 
@@ -41,7 +41,7 @@ def test_directories_of_other_file_systems_are_left_alone(monkeypatch: pytest.Mo
     """What holds a mounted volume may be unable to sync: a read-only image, say."""
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
-    keep_names(Path("/proc"))
+    sync_directory_tree(Path("/proc"))
     assert len(synced) == 1
 
 

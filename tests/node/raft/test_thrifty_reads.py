@@ -8,7 +8,7 @@ from kvorum.node.raft.core import ConfState, HardState, MemoryStorage, MessageTy
 
 
 class Cores:
-    """Member 1 leads. Members in `older` run without `thrifty_reads`."""
+    """Member 1 leads. Members in `older` run without `quorum_only_reads`."""
 
     def __init__(self, voters=(1, 2, 3), learners=(), outgoing=(), older=()):
         state = ConfState(voters, outgoing, learners)
@@ -16,7 +16,7 @@ class Cores:
         for member in {*voters, *learners, *outgoing}:
             log = self.logs[member] = MemoryStorage()
             log.install(Snapshot(1, 1, state))
-            config = RaftConfig(member, 10, 1, thrifty_reads=member not in older)
+            config = RaftConfig(member, 10, 1, quorum_only_reads=member not in older)
             self.nodes[member] = RawNode(config, log, HardState(1, 0, 1), state, Random(member))
         self.nodes[1].campaign()
         self.settle()

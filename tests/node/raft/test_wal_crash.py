@@ -78,12 +78,12 @@ def test_every_cut_of_a_file_of_unknown_size_opens_with_exactly_the_whole_record
         with reopen(after) as log:
             assert everything(log) == [entry(index, size=sizes[index - 1]) for index in range(1, whole + 1)]
             if cut == offsets[whole]:
-                assert log.torn is None
+                assert log.torn_tail is None
             else:
-                assert log.torn == ("0000000000000000-0000000000000001.wal", offsets[whole])
+                assert log.torn_tail == ("0000000000000000-0000000000000001.wal", offsets[whole])
             log.append([entry(whole + 1, term=2)])
         with reopen(after) as log:
-            assert log.torn is None
+            assert log.torn_tail is None
             assert log.last_index == whole + 1
 
 
@@ -97,7 +97,7 @@ def test_every_sector_not_written_of_the_last_record_opens_without_it() -> None:
         begin, end = max(begin, offsets[-2]), begin + 512
         content(after)[begin:end] = bytes(end - begin)
         with reopen(after) as log:
-            assert log.torn == ("0000000000000000-0000000000000001.wal", offsets[-2])
+            assert log.torn_tail == ("0000000000000000-0000000000000001.wal", offsets[-2])
             assert everything(log) == [entry(1, size=10), entry(2, size=700)]
 
 
@@ -343,7 +343,7 @@ class TestSyncInAThread:
             content(disk)[sector : sector + 512] = bytes(512)
             if torn:
                 with reopen(disk) as log:
-                    assert log.torn == ("0000000000000000-0000000000000001.wal", ends[0])
+                    assert log.torn_tail == ("0000000000000000-0000000000000001.wal", ends[0])
                     assert everything(log) == [entry(1, size=1500)]
             else:
                 with pytest.raises(LogDamaged):

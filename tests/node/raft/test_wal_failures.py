@@ -129,7 +129,7 @@ def test_a_failed_write_leaves_no_half_record(disk: SimulatedDisk) -> None:
             log.append([entry(2)])
     disk.before = lambda operation, name: None
     with reopen(disk) as log:
-        assert log.torn is None
+        assert log.torn_tail is None
         assert everything(log) == [entry(1)]
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvorum.node.raft.core.messages import Entry, HardState
 from kvorum.node.raft.wal.disk import DiskDirectory
 from kvorum.node.raft.wal.errors import Compacted, LogDamaged, LogError, LogFull, LogLocked
-from kvorum.node.raft.wal.log import TornTail, WriteAheadLog, holds_log
+from kvorum.node.raft.wal.log import TornTail, WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.record import SnapshotRecord, record_size
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
@@ -60,10 +60,10 @@ class TestOnTheRealDisk:
                 log.prepare_segment()
             assert log.segment_count == 5
         directory = DiskDirectory(tmp_path)
-        assert holds_log(directory)
+        assert contains_wal(directory)
         with WriteAheadLog.open(directory, segment_bytes=110_000, cache_bytes=0) as log:
             assert (log.metadata, log.hard_state, log.snapshot) == (METADATA, HardState(1, 7, 90), NO_SNAPSHOT)
-            assert (log.first_index, log.last_index, log.torn, log.ignored) == (1, 100, None, ())
+            assert (log.first_index, log.last_index, log.torn_tail, log.ignored_files) == (1, 100, None, ())
             assert everything(log) == entries
 
     def test_more_parts_than_one_system_call_takes(self, tmp_path: Path) -> None:
@@ -104,25 +104,25 @@ class TestOnTheRealDisk:
             handle.seek(1024)
             handle.write(bytes(512))
         with WriteAheadLog.open(DiskDirectory(tmp_path), segment_bytes=SMALL) as log:
-            assert log.torn == TornTail(file.name, used - end)
+            assert log.torn_tail == TornTail(file.name, used - end)
             assert log.last_index == 1
             log.append([entry(2, term=2)])
         assert file.stat().st_size == SMALL
         with WriteAheadLog.open(DiskDirectory(tmp_path), segment_bytes=SMALL) as log:
-            assert log.torn is None
+            assert log.torn_tail is None
             assert everything(log) == [entry(1), entry(2, term=2)]
 
     def test_names_that_are_no_segments_are_reported_and_left(self, tmp_path: Path) -> None:
         WriteAheadLog.create(DiskDirectory(tmp_path), METADATA, segment_bytes=SMALL).close()
         (tmp_path / "notes.wal").write_text("mine")
         with WriteAheadLog.open(DiskDirectory(tmp_path), segment_bytes=SMALL) as log:
-            assert log.ignored == ("notes.wal",)
+            assert log.ignored_files == ("notes.wal",)
         assert (tmp_path / "notes.wal").exists()
 
 
 class TestCreate:
     def test_a_new_log_is_empty(self, disk: SimulatedDisk) -> None:
-        assert not holds_log(SimulatedDirectory(disk))
+        assert not contains_wal(SimulatedDirectory(disk))
         with create(disk) as log:
             assert (log.first_index, log.last_index, log.last_term) == (1, 0, 0)
             assert (log.hard_state, log.snapshot) == (NO_HARD_STATE, NO_SNAPSHOT)
@@ -455,7 +455,7 @@ def test_against_a_list_of_entries(script: list[Step], cache_bytes: int) -> None
         elif step == "reopen":
             log.close()
             log = reopen(disk, cache_bytes=cache_bytes)
-            assert log.torn is None
+            assert log.torn_tail is None
         else:
             log.prepare_segment()
         assert log.last_index == last

@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.node.raft.wal.disk import DiskDirectory
 from kvorum.node.raft.wal.errors import LogDamaged
-from kvorum.node.raft.wal.log import WriteAheadLog, holds_log
+from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.read_only import read_log
 
 SEGMENT_BYTES = 1024
@@ -29,7 +29,7 @@ def assert_rejected(segment):
     with pytest.raises(LogDamaged, match=segment.name):
         read_log(path)
     with closing(DiskDirectory(path)) as directory:
-        assert holds_log(directory)
+        assert contains_wal(directory)
         with pytest.raises(LogDamaged, match=segment.name):
             WriteAheadLog.open(directory, segment_bytes=SEGMENT_BYTES)
     assert {file: file.read_bytes() for file in path.iterdir()} == before

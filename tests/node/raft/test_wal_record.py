@@ -25,7 +25,7 @@ from kvorum.node.raft.wal.record import (
     record_size,
 )
 from kvorum.node.raft.wal.segment import parse_segment_name, segment_name
-from kvorum.node.raft.wal.tail import SECTOR_BYTES, TailEnd, ending
+from kvorum.node.raft.wal.tail import SECTOR_BYTES, TailEnd, classify_tail
 
 U64 = st.integers(0, 2**64 - 1)
 entry_values = st.tuples(U64, U64, st.integers(0, 255), st.binary(max_size=70))
@@ -128,7 +128,7 @@ class TestEnding:
     def verdict(self, data: bytes) -> TailEnd:
         reader = RecordReader(data)
         assert len(list(reader)) >= 1
-        return ending(data, reader.offset, reader.chain)
+        return classify_tail(data, reader.offset, reader.chain)
 
     def without(self, data: bytes, begin: int, end: int) -> bytes:
         return data[:begin] + bytes(end - begin) + data[end:]

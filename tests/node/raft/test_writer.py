@@ -35,23 +35,23 @@ def test_the_last_sync_counts_whatever_is_noted_later() -> None:
     log = SlowLog()
     disk = SimpleNamespace(run=lambda _work: None)
     writer = LogWriter(log, disk, lambda _responses: None, lambda _snapshot: None, lambda: log.now_s, None)
-    writer.waits_inline = True
+    writer.is_single_voter = True
     alone = [(1, 2, EntryType.NORMAL, b"x")]
-    writer.write_alone(alone, begin_sync=False)
-    writer.sync_alone()
-    assert writer.syncs_fast
+    writer.write_single_member(alone, begin_sync=False)
+    writer.sync_single_member()
+    assert writer.is_sync_fast
     log.sync_s = 0.4
     entries = [(1, 3, EntryType.NORMAL, b"y")]
     writer.write(Message(MessageType.STORAGE_APPEND, APPEND_THREAD, 1, 1, commit=2, vote=1, entries=entries))
     writer.tick(1.0, 2)
-    assert not writer.syncs_fast
-    assert writer.figures()["etcd_disk_wal_fsync_duration_seconds"]["count"] == 2
+    assert not writer.is_sync_fast
+    assert writer.metrics()["etcd_disk_wal_fsync_duration_seconds"]["count"] == 2
 
 
 def test_the_commit_index_is_written_now_and_then_as_far_as_the_log_goes(disk: SimulatedDisk) -> None:
     with create(disk) as log:
         writer = LogWriter(log, SimpleNamespace(run=lambda _work: None), list, list, lambda: 0.0, None)
-        writer.waits_inline = True
+        writer.is_single_voter = True
         entries = [entry(1), entry(2), entry(3)]
         writer.write(Message(MessageType.STORAGE_APPEND, APPEND_THREAD, 1, 1, vote=1, entries=entries))
         assert log.hard_state.commit == 0

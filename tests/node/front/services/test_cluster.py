@@ -15,7 +15,7 @@ from kvorum.node.front.services import cluster, maintenance
 from kvorum.node.links.frames import HEADER_BYTES, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import LINEARIZABLE, READ, REPLY, Op
 from kvorum.node.links.state import TIMEOUT_S, StateQueries, state_response
-from kvorum.node.raft.changes import asked
+from kvorum.node.raft.changes import decode_requests
 from kvorum.pb.internal_pb2 import MemberChange
 from kvorum.pb.rpc_pb2 import (
     DowngradeInfo,
@@ -71,7 +71,7 @@ class Front:
         self.calls.on_replies(bytes(HEADER_BYTES) + REPLY.pack(sequence, 0, 0))
         ((process, kind, payload),) = self.sent
         assert (process, kind) == (Process.RAFT, Kind.CHANGES)
-        (ask,) = asked(payload)
+        (ask,) = decode_requests(payload)
         return ask.op, ask.body
 
 

@@ -8,7 +8,7 @@ from asyncio.subprocess import PIPE, Process
 import pytest
 
 from kvorum import API_VERSION
-from kvorum.node.raft.peers.http_routes import as_json, version_page
+from kvorum.node.raft.peers.http_routes import member_to_json, version_body
 from kvorum.pb.rpc_pb2 import Member
 from loadtest.harness.launcher import Port, reference_tool
 from tests.node.raft.peers.members import Place, TestMember, close, run
@@ -65,7 +65,7 @@ def test_version() -> None:
 
 
 def test_a_cluster_version_that_is_not_known_yet() -> None:
-    assert json.loads(version_page("")) == {
+    assert json.loads(version_body("")) == {
         "etcdserver": API_VERSION,
         "etcdcluster": "not_decided",
         "storage": "unknown",
@@ -73,7 +73,7 @@ def test_a_cluster_version_that_is_not_known_yet() -> None:
 
 
 def test_a_member_of_which_little_is_known() -> None:
-    assert as_json(Member(ID=5)) == {"id": 5, "peerURLs": []}
+    assert member_to_json(Member(ID=5)) == {"id": 5, "peerURLs": []}
 
 
 @pytest.mark.parametrize("target", [b"/", b"/members/", b"/version/", b"/health", b"/metrics", b"/raft", b"http://["])

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum.errors import Code
 from kvorum.node.identity import REMOVED
-from kvorum.node.raft.peers.identity import URLS, PeerIdentity, StreamRefused, urls_of, urls_text
+from kvorum.node.raft.peers.identity import URLS, PeerIdentity, StreamRejected, format_urls, sender_urls
 
 ME = PeerIdentity(cluster_id=0xC1, member_id=0xA, version="3.7.0")
 THEM = PeerIdentity(cluster_id=0xC1, member_id=0xB, version="3.7.0")
@@ -25,18 +25,18 @@ def metadata(sender: PeerIdentity = THEM, to: int = 0xA, **changed: tuple[str | 
 
 
 def refusal(said: Metadata, removed: frozenset[int] = frozenset()) -> tuple[Code, str]:
-    with pytest.raises(StreamRefused) as caught:
-        ME.sender(MappingProxyType(said), removed)
+    with pytest.raises(StreamRejected) as caught:
+        ME.validate_sender(MappingProxyType(said), removed)
     return caught.value.code, caught.value.text
 
 
 def test_a_member_of_the_cluster_is_taken() -> None:
-    assert ME.sender(MappingProxyType(metadata()), frozenset()) == 0xB
+    assert ME.validate_sender(MappingProxyType(metadata()), frozenset()) == 0xB
 
 
 @pytest.mark.parametrize("version", ["3.7.1", "3.8.0", "3.0.0", "3"])
 def test_any_version_of_the_same_major_is_taken(version: str) -> None:
-    assert ME.sender(MappingProxyType(metadata(PeerIdentity(0xC1, 0xB, version))), frozenset()) == 0xB
+    assert ME.validate_sender(MappingProxyType(metadata(PeerIdentity(0xC1, 0xB, version))), frozenset()) == 0xB
 
 
 def test_another_cluster_is_refused_with_both_ids() -> None:
@@ -92,16 +92,16 @@ def test_what_is_no_text_is_shown_as_what_it_is() -> None:
 
 
 def test_a_stream_may_say_where_its_sender_listens() -> None:
-    assert urls_of(metadata()) == ()
-    assert urls_of({URLS: ("http://b:2,http://a:1",)}) == ("http://a:1", "http://b:2")
+    assert sender_urls(metadata()) == ()
+    assert sender_urls({URLS: ("http://b:2,http://a:1",)}) == ("http://a:1", "http://b:2")
 
 
 @pytest.mark.parametrize(
     "text", ["a", "http://a:1,", "http://a:1 http://b:2", ",".join(f"http://a:{i}" for i in range(1, 18))]
 )
 def test_urls_that_are_none_are_refused(text: str) -> None:
-    with pytest.raises(StreamRefused) as caught:
-        urls_of({URLS: (text,)})
+    with pytest.raises(StreamRejected) as caught:
+        sender_urls({URLS: (text,)})
     assert caught.value.code == Code.INVALID_ARGUMENT
 
 
@@ -115,6 +115,6 @@ def test_urls_that_are_none_are_refused(text: str) -> None:
     ],
 )
 def test_one_with_whatever_urls_tells_those_that_are_taken(urls: list[str], told: int) -> None:
-    taken = urls_of({URLS: (urls_text(urls),)})
+    taken = sender_urls({URLS: (format_urls(urls),)})
     assert set(taken) <= set(urls)
     assert len(taken) == told

@@ -16,7 +16,7 @@ DIFFER = "clock drift detected between this member and a peer"
 
 
 def round_trips(member: TestMember) -> int:
-    figures = member.transport.figures()["etcd_network_peer_round_trip_time_seconds"]
+    figures = member.transport.metrics()["etcd_network_peer_round_trip_time_seconds"]
     return sum(snapshot["count"] for _, snapshot in figures)
 
 
@@ -40,7 +40,7 @@ def test_clocks_that_differ_are_said_once_in_a_while(monkeypatch: pytest.MonkeyP
     def wrong(connection: ServerConnection, stream_id: int, head: Head, message: bytes) -> None:
         connection.reply(stream_id, CLOCK.pack(time.time_ns() + int(ahead_s * 1e9)))
 
-    monkeypatch.setattr(incoming, "_probed", wrong)
+    monkeypatch.setattr(incoming, "_handle_probe", wrong)
 
     async def test() -> None:
         one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
@@ -66,7 +66,7 @@ def test_an_answer_that_is_none_is_no_round_trip(monkeypatch: pytest.MonkeyPatch
         else:
             connection.fail(stream_id, 13, "no clock")
 
-    monkeypatch.setattr(incoming, "_probed", wrong)
+    monkeypatch.setattr(incoming, "_handle_probe", wrong)
 
     async def test() -> None:
         one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])
@@ -87,20 +87,20 @@ def test_the_figures_of_each_member() -> None:
         one.transport.forward(0xB, bytes(100))
         two.transport.send([heartbeat(0xB, 0xA)])
         await until(lambda: bool(two.heard.forwards) and bool(one.heard.messages) and len(two.heard.messages) == 2)
-        figures = one.transport.figures()
+        figures = one.transport.metrics()
         assert figures.keys() <= SERIES.keys()
         assert figures["etcd_network_known_peers"] == [[["a", "a"], 1], [["a", "b"], 1], [["a", "c"], 1]]
         assert figures["etcd_network_active_peers"] == [[["a", "b"], 1], [["a", "c"], 1]]
         assert figures["etcd_network_disconnected_peers_total"] == [[["a", "b"], 0], [["a", "c"], 0]]
         assert figures["etcd_network_peer_sent_failures_total"] == [[["b"], 0], [["c"], 0]]
         sent = {to[0]: size for to, size in figures["etcd_network_peer_sent_bytes_total"]}
-        received = two.transport.figures()["etcd_network_peer_received_bytes_total"]
+        received = two.transport.metrics()["etcd_network_peer_received_bytes_total"]
         assert sent["c"] == 0
         assert 10_100 < sent["b"] < 10_400
         assert [["a"], sent["b"]] in received
         await close(three)
         await until(lambda: not one.connected(three))
-        figures = one.transport.figures()
+        figures = one.transport.metrics()
         assert figures["etcd_network_active_peers"] == [[["a", "b"], 1], [["a", "c"], 0]]
         assert figures["etcd_network_disconnected_peers_total"] == [[["a", "b"], 0], [["a", "c"], 1]]
         page = render({1: figures}, [], {}).decode()

@@ -46,8 +46,8 @@ def test_a_restarted_member_is_connected_again_though_it_knows_nobody() -> None:
 
 def test_a_member_that_reaches_us_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """No pause is awaited then: the next attempt, in an hour, comes at once."""
-    monkeypatch.setattr(peer, "FIRST_PAUSE_S", 3600.0)
-    monkeypatch.setattr(peer, "LONGEST_PAUSE_S", 3600.0)
+    monkeypatch.setattr(peer, "MIN_BACKOFF_S", 3600.0)
+    monkeypatch.setattr(peer, "MAX_BACKOFF_S", 3600.0)
 
     async def test() -> None:
         gone = Place.tcp()
@@ -107,8 +107,8 @@ def test_a_member_listens_at_another_url() -> None:
 
 
 def test_urls_are_corrected_while_an_attempt_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer, "LONGEST_PAUSE_S", 3600.0)
-    monkeypatch.setattr(peer, "FIRST_PAUSE_S", 3600.0)
+    monkeypatch.setattr(peer, "MAX_BACKOFF_S", 3600.0)
+    monkeypatch.setattr(peer, "MIN_BACKOFF_S", 3600.0)
 
     async def test() -> None:
         one, two = TestMember(1, [Place.tcp()]), TestMember(2, [Place.tcp()])

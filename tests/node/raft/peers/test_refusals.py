@@ -57,7 +57,7 @@ def test_a_removed_member_that_comes_back_is_told_so_once() -> None:
         ]
         one.transport.set_members({}, [])
         one.knows(two)
-        await until(lambda: one.transport._peers[2]._tried > 0)
+        await until(lambda: one.transport._peers[2]._failed_attempts > 0)
         assert one.heard.removed == 1
         await close(one, two)
 

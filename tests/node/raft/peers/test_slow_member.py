@@ -61,7 +61,7 @@ def test_entries_beyond_the_bound_are_dropped_and_reported(monkeypatch: pytest.M
         assert entries.queued_bytes < BULK_QUEUE_BYTES + 2 * MIB
         assert peer_of(one, two).failures == 51
         assert [line["remote-peer-id"] for line in one.heard.said(SLOW)] == ["2"]
-        figures = one.transport.figures()
+        figures = one.transport.metrics()
         assert figures["etcd_network_peer_sent_failures_total"] == [[["2"], 51], [["3"], 0]]
         reading(two, True)
         await until(lambda: len(two.heard.messages) == sent - 1)

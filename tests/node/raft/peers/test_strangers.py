@@ -116,7 +116,7 @@ def test_strangers_cannot_make_labels_without_end() -> None:
         channel = Channel(two.urls[0].removeprefix("http://"))
         for sender in range(100, 100 + COUNTS_MAX + 5):
             await open_and_end(OpenedStream(channel, FORWARD, sender=sender, to=2))
-        counted = [name for (name,), _ in two.transport.figures()["etcd_network_peer_received_bytes_total"]]
+        counted = [name for (name,), _ in two.transport.metrics()["etcd_network_peer_received_bytes_total"]]
         assert "1" in counted and f"{100 + COUNTS_MAX + 4:x}" in counted
         assert len(counted) <= COUNTS_MAX
         await channel.close()
@@ -157,7 +157,7 @@ def test_a_batch_that_is_none_ends_its_connection_and_nothing_else(name: str, pa
         (line,) = two.heard.said(NO_MESSAGE)
         assert (line["level"], line["remote-peer-id"]) == ("warn", "9")
         assert two.heard.messages == []
-        assert two.transport.figures()["etcd_network_peer_received_failures_total"] == [[["1"], 0], [["9"], 1]]
+        assert two.transport.metrics()["etcd_network_peer_received_failures_total"] == [[["1"], 0], [["9"], 1]]
         assert one.connected(two)
         assert two.connected(one)
         assert one.heard.unreachable == two.heard.unreachable == []

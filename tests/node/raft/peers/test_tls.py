@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.node.config import PeerTls, TlsVersion
-from kvorum.node.raft.peers.tls import address_refusal
+from kvorum.node.raft.peers.tls import address_mismatch
 from kvorum.node.tls import client_context, server_context
 from kvorum.wire.tls.guard import Certificate, Guard
 from tests.node.raft.peers.certificates import Authority, Files, settings
@@ -299,7 +299,7 @@ REVERSE = asked({"192.0.2.9": ["nine.example"]})
 def test_a_certificate_and_the_address_it_comes_from(
     dns: list[str], ip: list[str], address: str, is_let_in: bool
 ) -> None:
-    refusal = asyncio.run(address_refusal(certificate(dns=dns, ip=ip), address, DNS, REVERSE))
+    refusal = asyncio.run(address_mismatch(certificate(dns=dns, ip=ip), address, DNS, REVERSE))
     assert (refusal is None) is is_let_in
 
 

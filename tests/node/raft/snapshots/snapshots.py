@@ -8,8 +8,8 @@ from pathlib import Path
 from kvorum.node.raft.core import ConfState, Message, MessageType, Snapshot
 from kvorum.node.raft.peers.codec import encode
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.receiver import Done, LogPosition, SnapshotReceiver
-from kvorum.node.raft.snapshots.sender import describe
+from kvorum.node.raft.snapshots.receiver import DoneCallback, LogPosition, SnapshotReceiver
+from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.transfer import encode_header
 from kvorum.node.snapshot_files import Files
 from tests.node.apply.shell import Lines, MonotonicClock
@@ -44,7 +44,7 @@ def encoded(message: Message) -> bytes:
 
 
 def header_of(message: Message, checkpoint: Path) -> bytes:
-    return encode_header(encoded(message), describe(str(checkpoint)))
+    return encode_header(encoded(message), list_checkpoint_files(str(checkpoint)))
 
 
 def contents(directory: Path) -> dict[str, bytes]:
@@ -56,10 +56,10 @@ class Aside:
     """The receiver's thread. `run` does the work of the next job, or of all; the loop is told when it has ended."""
 
     def __init__(self) -> None:
-        self.jobs: deque[tuple[Callable[[], None], Done]] = deque()
+        self.jobs: deque[tuple[Callable[[], None], DoneCallback]] = deque()
         self.at_once = True
 
-    def __call__(self, work: Callable[[], None], done: Done) -> None:
+    def __call__(self, work: Callable[[], None], done: DoneCallback) -> None:
         self.jobs.append((work, done))
         if self.at_once:
             self.run()
@@ -80,7 +80,7 @@ class ReceiverUnderTest:
     """A receiver in a directory; what it told the driver is in `received`."""
 
     def __init__(
-        self, directory: Path, run_in_thread: Callable[[Callable[[], None], Done], None] | None = None
+        self, directory: Path, run_in_thread: Callable[[Callable[[], None], DoneCallback], None] | None = None
     ) -> None:
         self.snap = directory / "snap"
         self.snap.mkdir(parents=True, exist_ok=True)
@@ -94,7 +94,7 @@ class ReceiverUnderTest:
             identity=PeerIdentity(CLUSTER, FOLLOWER),
             snap_path=str(self.snap),
             removed=lambda: self.removed,
-            standing=lambda: self.standing,
+            log_position=lambda: self.standing,
             on_received=self.received.append,
             run_in_thread=run_in_thread if run_in_thread is not None else self.aside,
             now=self.clock,

@@ -7,8 +7,8 @@ from typing import Any
 
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.sender import describe
-from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, FilePosition, decode_place, encode_chunk
+from kvorum.node.raft.snapshots.sender import list_checkpoint_files
+from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, FilePosition, decode_position, encode_chunk
 from kvorum.wire.head import Head
 from kvorum.wire.routes import CancelReason, StreamHandler
 from tests.fakes import Stream
@@ -60,12 +60,12 @@ class SenderUnderTest:
 
     def place(self, checkpoint: Path) -> FilePosition:
         """Where the receiver has told to begin."""
-        return decode_place(self.stream.sent[-1], describe(str(checkpoint)))
+        return decode_position(self.stream.sent[-1], list_checkpoint_files(str(checkpoint)))
 
     def stream_files(self, checkpoint: Path, *, size: int = CHUNK_BYTES, until: int = 1 << 30) -> None:
         """Chunks from where the receiver told, at most so many."""
         begin = self.place(checkpoint)
-        for number, file in enumerate(describe(str(checkpoint))):
+        for number, file in enumerate(list_checkpoint_files(str(checkpoint))):
             data = (checkpoint / file.name).read_bytes()
             first = begin.offset if number == begin.file else 0
             if number >= begin.file:

@@ -8,7 +8,7 @@ from kvorum.errors import Code
 from kvorum.node.identity import REMOVED
 from kvorum.node.raft.core import Message
 from kvorum.node.raft.peers.identity import PeerIdentity
-from kvorum.node.raft.snapshots.receiver import ABSENCE_S, LogPosition
+from kvorum.node.raft.snapshots.receiver import RESUME_TIMEOUT_S, LogPosition
 from kvorum.node.raft.snapshots.transfer import (
     CHUNK_BYTES,
     CHUNK_HEAD_BYTES,
@@ -68,13 +68,13 @@ class TestWhole:
 
     def test_decided_it_is_the_next_generation_s(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         whole(receiver, checkpoint)
-        receiver.receiver.decide(INDEX)
+        receiver.receiver.mark_for_install(INDEX)
         assert receiver.names() == [f"{INDEX:016x}{DECIDED}", FIGURES]
-        assert receiver.receiver.figures()["etcd_server_snapshot_apply_in_progress_total"] == 1
+        assert receiver.receiver.metrics()["etcd_server_snapshot_apply_in_progress_total"] == 1
 
     def test_refused_it_is_removed_and_another_may_come(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         whole(receiver, checkpoint)
-        receiver.receiver.refuse(INDEX)
+        receiver.receiver.reject(INDEX)
         assert receiver.names() == []
         whole(receiver, checkpoint, snap(INDEX + 1))
         assert [message.snapshot.index for message in receiver.received if message.snapshot] == [INDEX, INDEX + 1]
@@ -256,7 +256,7 @@ class TestResumed:
     ) -> None:
         whole(receiver, checkpoint)
         if decided:
-            receiver.receiver.decide(INDEX)
+            receiver.receiver.mark_for_install(INDEX)
         again = SenderUnderTest(receiver)
         again.say(header_of(snap(), checkpoint))
         assert again.code == Code.OK
@@ -282,7 +282,7 @@ class TestResumed:
         sender.say(header_of(snap(), checkpoint))
         sender.stream_files(checkpoint, until=1)
         sender.lose()
-        receiver.clock.now_s += ABSENCE_S
+        receiver.clock.now_s += RESUME_TIMEOUT_S
         receiver.receiver.tick()
         assert receiver.names() != []
         receiver.clock.now_s += 1
@@ -293,7 +293,7 @@ class TestResumed:
     def test_a_sender_that_says_nothing_more(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         sender = SenderUnderTest(receiver)
         sender.say(header_of(snap(), checkpoint))
-        receiver.clock.now_s += ABSENCE_S + 1
+        receiver.clock.now_s += RESUME_TIMEOUT_S + 1
         receiver.receiver.tick()
         assert sender.code == Code.DEADLINE_EXCEEDED
 
@@ -302,13 +302,13 @@ class TestResumed:
         sender.say(header_of(snap(), checkpoint))
         receiver.aside.at_once = False
         sender.stream_files(checkpoint, until=1)
-        receiver.clock.now_s += 10 * ABSENCE_S
+        receiver.clock.now_s += 10 * RESUME_TIMEOUT_S
         receiver.receiver.tick()
         assert sender.ended is None
         receiver.aside.run()
         receiver.receiver.tick()
         assert sender.ended is None
-        receiver.clock.now_s += ABSENCE_S + 1
+        receiver.clock.now_s += RESUME_TIMEOUT_S + 1
         receiver.receiver.tick()
         assert sender.code == Code.DEADLINE_EXCEEDED
 
@@ -346,7 +346,7 @@ class TestResumed:
 
     def test_one_that_waits_for_the_log_is_never_given_up(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         whole(receiver, checkpoint)
-        receiver.clock.now_s += 10 * ABSENCE_S
+        receiver.clock.now_s += 10 * RESUME_TIMEOUT_S
         receiver.receiver.tick()
         assert receiver.names() == [f"{INDEX:016x}{RECEIVED}"]
 
@@ -413,4 +413,4 @@ class TestAnother:
         second = SenderUnderTest(receiver)
         second.say(header_of(snap(INDEX + 1), other))
         assert second.code == Code.RESOURCE_EXHAUSTED
-        receiver.receiver.decide(INDEX)
+        receiver.receiver.mark_for_install(INDEX)

@@ -11,7 +11,7 @@ from kvorum.errors import Code
 from kvorum.node import snapshot_files as places
 from kvorum.node.raft.snapshots.metrics import SENDERS_MAX
 from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES
-from kvorum.node.raft.snapshots.sender import describe
+from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.spool import RESERVE_BYTES
 from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, FilePosition, encode_chunk, encode_header
 from kvorum.node.snapshot_files import FIGURES, RECEIVED, place
@@ -95,7 +95,7 @@ class TestDisk:
     def test_a_file_that_is_not_what_it_should_be(self, receiver: ReceiverUnderTest, checkpoint: Path) -> None:
         files = tuple(
             file._replace(checksum=file.checksum ^ 1) if file.name == "CURRENT" else file
-            for file in describe(str(checkpoint))
+            for file in list_checkpoint_files(str(checkpoint))
         )
         sender = SenderUnderTest(receiver)
         sender.say(encode_header(encoded(snap()), files))
@@ -173,7 +173,7 @@ def test_what_waits_for_the_disk_is_bounded(receiver: ReceiverUnderTest, tmp_pat
 
 
 def test_figures(receiver: ReceiverUnderTest, checkpoint: Path) -> None:
-    figures = receiver.receiver.figures
+    figures = receiver.receiver.metrics
     assert figures()["etcd_network_snapshot_receive_inflights_total"] == []
     sender = SenderUnderTest(receiver)
     sender.say(header_of(snap(), checkpoint))
@@ -197,7 +197,7 @@ def test_counts_are_kept_of_so_many_members(receiver: ReceiverUnderTest, checkpo
         sender = SenderUnderTest(receiver, sender=member)
         sender.say(header_of(snap(sender=member), checkpoint))
         sender.half_close()
-    assert len(receiver.receiver.figures()["etcd_network_snapshot_receive_failures"]) == SENDERS_MAX
+    assert len(receiver.receiver.metrics()["etcd_network_snapshot_receive_failures"]) == SENDERS_MAX
 
 
 def test_what_was_counted_is_given_on_to_the_generation_that_begins_with_the_snapshot(
@@ -207,17 +207,17 @@ def test_what_was_counted_is_given_on_to_the_generation_that_begins_with_the_sna
     sender.say(header_of(snap(), checkpoint))
     sender.half_close()
     whole(receiver, checkpoint)
-    receiver.receiver.decide(INDEX)
-    counted = receiver.receiver.figures()
+    receiver.receiver.mark_for_install(INDEX)
+    counted = receiver.receiver.metrics()
     following = ReceiverUnderTest(tmp_path / "follower")
-    assert following.receiver.figures() == counted | {"etcd_server_snapshot_apply_in_progress_total": 0}
+    assert following.receiver.metrics() == counted | {"etcd_server_snapshot_apply_in_progress_total": 0}
     assert FIGURES not in following.names()
     whole(following, checkpoint, snap(INDEX + 1))
-    figures = following.receiver.figures()
+    figures = following.receiver.metrics()
     assert figures["etcd_network_snapshot_receive_success"] == [[["1"], 2]]
     assert figures["etcd_network_snapshot_receive_failures"] == [[["1"], 1]]
     assert figures["etcd_snap_db_save_total_duration_seconds"]["count"] == 2
-    assert ReceiverUnderTest(tmp_path / "follower").receiver.figures()["etcd_network_snapshot_receive_success"] == []
+    assert ReceiverUnderTest(tmp_path / "follower").receiver.metrics()["etcd_network_snapshot_receive_success"] == []
 
 
 @pytest.mark.parametrize("given", [b"", b"\0" * 100, b"[]", b"{}", b'{"etcd_snap_db_fsync_duration_seconds": 1}'])
@@ -225,13 +225,13 @@ def test_counts_that_cannot_be_read_are_lost(tmp_path: Path, given: bytes) -> No
     (tmp_path / "snap").mkdir()
     (tmp_path / "snap" / FIGURES).write_bytes(given)
     receiver = ReceiverUnderTest(tmp_path)
-    assert receiver.receiver.figures()["etcd_network_snapshot_receive_success"] == []
+    assert receiver.receiver.metrics()["etcd_network_snapshot_receive_success"] == []
     assert receiver.names() == []
 
 
 def test_a_decision_does_not_hang_on_its_counts(receiver: ReceiverUnderTest, checkpoint: Path) -> None:
     (receiver.snap / FIGURES).mkdir()
     whole(receiver, checkpoint)
-    receiver.receiver.decide(INDEX)
+    receiver.receiver.mark_for_install(INDEX)
     assert places.decided(str(receiver.snap), places.Files()) == INDEX
     assert receiver.log.has("cannot save snapshot metrics")

@@ -20,11 +20,11 @@ from kvorum.node.raft.peers.incoming import PEER_SERVER_LIMITS
 from kvorum.node.raft.snapshots import sender as sender_module
 from kvorum.node.raft.snapshots import sender_pool as sending_module
 from kvorum.node.raft.snapshots import transfer
-from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES, Done
+from kvorum.node.raft.snapshots.receiver import QUEUE_BYTES, DoneCallback
 from kvorum.node.raft.snapshots.sender import SNAPSHOT_CLIENT_LIMITS, SendFailed, SnapshotUpload
-from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SenderPool, pause_after
-from kvorum.node.raft.snapshots.thread import OneThread
-from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_place
+from kvorum.node.raft.snapshots.sender_pool import PROCESSES_MAX, SenderPool, backoff_after
+from kvorum.node.raft.snapshots.thread import WorkerThread
+from kvorum.node.raft.snapshots.transfer import CHUNK_BYTES, encode_position
 from kvorum.node.snapshot_files import RECEIVED, RECEIVING, place
 from kvorum.telemetry.log import LogSettings
 from kvorum.wire.client import Channel
@@ -52,11 +52,11 @@ MARK = b"this mark is somewhere in the middle of the largest of the files"
 class Slow:
     """A thread that can be made to wait."""
 
-    def __init__(self, thread: OneThread) -> None:
+    def __init__(self, thread: WorkerThread) -> None:
         self.thread = thread
-        self.waiting: list[tuple[Callable[[], None], Done]] | None = None
+        self.waiting: list[tuple[Callable[[], None], DoneCallback]] | None = None
 
-    def __call__(self, work: Callable[[], None], done: Done) -> None:
+    def __call__(self, work: Callable[[], None], done: DoneCallback) -> None:
         if self.waiting is None:
             self.thread(work, done)
         else:
@@ -75,7 +75,7 @@ class Follower:
     """A member that can be sent snapshots, and the way to it."""
 
     def __init__(self, directory: Path, tls: PeerTls | None = None) -> None:
-        self.thread = OneThread(asyncio.get_running_loop(), "snapshots")
+        self.thread = WorkerThread(asyncio.get_running_loop(), "snapshots")
         self.disk = Slow(self.thread)
         self.under_test = ReceiverUnderTest(directory, self.disk)
         where = Place.tcp("http" if tls is None else "https")
@@ -183,7 +183,7 @@ def test_a_way_that_always_falsifies_is_given_up(tmp_path: Path, checkpoint: Pat
             follower.way.alter = lambda data: data.replace(MARK[:16], b"0123456789abcdef")
             with pytest.raises(SendFailed, match="is corrupt"):
                 await leader.sending.run()
-            assert follower.way.connections == sender_module.DAMAGES_MAX
+            assert follower.way.connections == sender_module.MAX_CHECKSUM_FAILURES
             assert follower.under_test.received == []
 
     run(test)
@@ -242,7 +242,7 @@ def test_one_that_is_not_needed_is_sent_at_once(tmp_path: Path, checkpoint: Path
 def test_nobody_there_is_given_up_after_a_while(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender_module, "GIVE_UP_S", 0.3)
+    monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 0.3)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -273,7 +273,7 @@ class Loser:
             await asyncio.sleep(0.03)
 
     async def read(self) -> bytes:
-        return encode_place(transfer.FilePosition(0, 0))
+        return encode_position(transfer.FilePosition(0, 0))
 
     async def close(self) -> None:
         pass
@@ -283,7 +283,7 @@ def test_the_time_in_which_the_receiver_took_data_is_no_standstill(
     checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection breaks at once, and then again when much was sent: how much has arrived the third one says."""
-    monkeypatch.setattr(sender_module, "GIVE_UP_S", 1.0)
+    monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 1.0)
     channels = [Loser(0), Loser(40)]
 
     async def test() -> None:
@@ -307,8 +307,8 @@ def test_a_member_without_a_url(checkpoint: Path) -> None:
 def test_a_receiver_that_says_nothing_is_not_awaited_for_ever(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sender_module, "STALL_S", 0.2)
-    monkeypatch.setattr(sender_module, "GIVE_UP_S", 0.1)
+    monkeypatch.setattr(sender_module, "STALL_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(sender_module, "NO_PROGRESS_TIMEOUT_S", 0.1)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -360,7 +360,7 @@ def test_a_process_of_its_own_sends(tmp_path: Path, checkpoint: Path) -> None:
             processes = Processes(follower)
             processes.sending.send(snap(), str(checkpoint))
             (pid,) = processes.pids()
-            assert processes.sending.figures()["etcd_network_snapshot_send_inflights_total"] == [[["2"], 1]]
+            assert processes.sending.metrics()["etcd_network_snapshot_send_inflights_total"] == [[["2"], 1]]
             await until(lambda: follower.receiving.exists() or bool(processes.told))
             own = os.getpriority(os.PRIO_PROCESS, 0)
             assert os.getpriority(os.PRIO_PROCESS, pid) == min(own + sender_module.NICENESS, 19) or processes.told
@@ -368,7 +368,7 @@ def test_a_process_of_its_own_sends(tmp_path: Path, checkpoint: Path) -> None:
             assert processes.told == [(FOLLOWER, True)]
             assert contents(follower.received) == contents(checkpoint)
             assert processes.pids() == []
-            figures = processes.sending.figures()
+            figures = processes.sending.metrics()
             assert figures["etcd_network_snapshot_send_inflights_total"] == [[["2"], 0]]
             assert figures["etcd_network_snapshot_send_success"] == [[["2"], 1]]
             assert figures["etcd_network_snapshot_send_failures"] == [[["2"], 0]]
@@ -408,7 +408,7 @@ def test_with_tls_both_show_certificates(tmp_path: Path, checkpoint: Path) -> No
 def test_a_process_that_is_killed_counts_as_failed_and_the_next_goes_on(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending_module, "FIRST_PAUSE_S", 0.05)
+    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.05)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -435,14 +435,14 @@ def test_a_process_that_is_killed_counts_as_failed_and_the_next_goes_on(
 
 
 def test_the_pause_after_a_failure_grows_with_each_in_a_row() -> None:
-    assert [pause_after(failures) for failures in range(1, 8)] == [1, 2, 4, 8, 16, 30, 30]
-    assert pause_after(1000) == 30
+    assert [backoff_after(failures) for failures in range(1, 8)] == [1, 2, 4, 8, 16, 30, 30]
+    assert backoff_after(1000) == 30
 
 
 def test_failures_are_told_one_by_one_and_a_success_ends_the_row(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending_module, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:
@@ -451,9 +451,9 @@ def test_failures_are_told_one_by_one_and_a_success_ends_the_row(
                 processes.sending.send(snap(INDEX + times, term=term), str(checkpoint))
                 await until(functools.partial(processes.told_times, times))
                 if term == TERM:
-                    follower.under_test.receiver.refuse(INDEX + times)
+                    follower.under_test.receiver.reject(INDEX + times)
             assert [ok for _, ok in processes.told] == [False, False, True, False]
-            assert processes.sending._members[FOLLOWER].failures_in_a_row == 1
+            assert processes.sending._members[FOLLOWER].consecutive_failures == 1
             processes.sending.close()
 
     run(test)
@@ -490,7 +490,7 @@ def test_the_newer_of_two_for_one_member_counts(tmp_path: Path, checkpoint: Path
 
 
 def test_more_than_so_many_have_to_wait(tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sending_module, "FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr(sending_module, "MIN_BACKOFF_S", 0.01)
 
     async def test() -> None:
         async with Follower(tmp_path / "follower") as follower:

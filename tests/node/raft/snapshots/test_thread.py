@@ -4,7 +4,7 @@ import asyncio
 import threading
 from functools import partial
 
-from kvorum.node.raft.snapshots.thread import OneThread
+from kvorum.node.raft.snapshots.thread import WorkerThread
 from tests.node.raft.peers.members import run, until
 
 Told = list[tuple[int, BaseException | None]]
@@ -16,7 +16,7 @@ def tell(told: Told, number: int, error: BaseException | None) -> None:
 
 def test_work_is_done_in_order_and_told_in_the_loop() -> None:
     async def test() -> None:
-        thread = OneThread(asyncio.get_running_loop(), "test")
+        thread = WorkerThread(asyncio.get_running_loop(), "test")
         done: list[int] = []
         told: Told = []
         for number in range(5):
@@ -32,7 +32,7 @@ def test_work_is_done_in_order_and_told_in_the_loop() -> None:
 
 def test_an_error_is_told_and_the_next_is_done() -> None:
     async def test() -> None:
-        thread = OneThread(asyncio.get_running_loop(), "test")
+        thread = WorkerThread(asyncio.get_running_loop(), "test")
         error = OSError("broken")
         told: Told = []
 
@@ -50,7 +50,7 @@ def test_an_error_is_told_and_the_next_is_done() -> None:
 
 def test_what_has_not_begun_is_dropped_at_the_end() -> None:
     async def test() -> None:
-        thread = OneThread(asyncio.get_running_loop(), "test")
+        thread = WorkerThread(asyncio.get_running_loop(), "test")
         begun, go_on = threading.Event(), threading.Event()
         told: Told = []
 

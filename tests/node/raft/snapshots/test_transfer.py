@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.node.raft.core import Message, MessageType
-from kvorum.node.raft.snapshots.sender import describe
+from kvorum.node.raft.snapshots.sender import list_checkpoint_files
 from kvorum.node.raft.snapshots.transfer import (
     CHUNK_HEAD_BYTES,
     CHUNK_MAX_BYTES,
@@ -22,10 +22,10 @@ from kvorum.node.raft.snapshots.transfer import (
     checksum,
     decode_chunk,
     decode_header,
-    decode_place,
+    decode_position,
     encode_chunk,
     encode_header,
-    encode_place,
+    encode_position,
 )
 from tests.node.raft.snapshots.snapshots import LEADER, encoded, make_checkpoint, snap
 
@@ -47,7 +47,7 @@ def test_a_header_says_what_will_come() -> None:
 
 def test_of_a_checkpoint_only_the_database_is_described(tmp_path: Path) -> None:
     checkpoint = make_checkpoint(tmp_path / "checkpoint")
-    files = describe(str(checkpoint))
+    files = list_checkpoint_files(str(checkpoint))
     assert [(file.name, file.size_bytes) for file in files] == [
         ("000004.log", 0),
         ("000008.sst", 700_000),
@@ -117,7 +117,7 @@ def test_garbage_is_refused_and_nothing_else_happens(data: bytes) -> None:
     for read in (
         decode_header,
         lambda d: decode_chunk(d, FilePosition(0, 0), HEADER),
-        lambda d: decode_place(d, FILES),
+        lambda d: decode_position(d, FILES),
     ):
         try:
             read(data)
@@ -174,23 +174,23 @@ def test_a_chunk_whose_data_changed_on_the_way_is_found(at: int, flip: int) -> N
     "place", [FilePosition(0, 0), FilePosition(0, 16), FilePosition(2, 69_999), FilePosition(3, 0)]
 )
 def test_a_place_is_read_as_it_was_meant(place: FilePosition) -> None:
-    assert decode_place(encode_place(place), FILES) == place
+    assert decode_position(encode_position(place), FILES) == place
 
 
 @pytest.mark.parametrize(
     "message",
     [
         b"",
-        encode_place(FilePosition(0, 17)),
-        encode_place(FilePosition(3, 1)),
-        encode_place(FilePosition(4, 0)),
+        encode_position(FilePosition(0, 17)),
+        encode_position(FilePosition(3, 1)),
+        encode_position(FilePosition(4, 0)),
         b"\1" * 16,
         b"\3" * 15,
     ],
 )
 def test_a_place_outside_is_refused(message: bytes) -> None:
     with pytest.raises(Malformed):
-        decode_place(message, FILES)
+        decode_position(message, FILES)
 
 
 def test_the_next_byte_is_behind_empty_files() -> None:

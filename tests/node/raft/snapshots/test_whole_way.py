@@ -10,7 +10,7 @@ from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
 from kvorum.node.processes.child import Role
 from kvorum.node.raft.core import Message, MessageType
-from kvorum.node.raft.snapshots.outgoing import Outgoing
+from kvorum.node.raft.snapshots.outgoing import OutgoingCheckpoints
 from kvorum.node.snapshot_files import FIGURES, Files, settle
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse, PutRequest
@@ -58,9 +58,9 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
         for _ in range(20):
             write()
 
-        outgoing = Outgoing()
+        outgoing = OutgoingCheckpoints()
         assert outgoing.snapshot(0.0, 0) is None
-        number = outgoing.ask()
+        number = outgoing.take_request()
         assert number is not None
         checkpoints.request(number)
         payload = None
@@ -77,14 +77,14 @@ def test_the_follower_has_the_leader_s_store(tmp_path: Path) -> None:
         async with Follower(tmp_path / "follower" / "data" / "member") as follower:
             processes = Processes(follower)
             follower.way.cut_at = [10 * MIB]
-            processes.sending.send(message, outgoing.begin(snapshot, FOLLOWER))
+            processes.sending.send(message, outgoing.begin_transfer(snapshot, FOLLOWER))
             write()
             await until(lambda: bool(processes.told))
             assert processes.told == [(FOLLOWER, True)]
-            outgoing.end(FOLLOWER, 0.0)
+            outgoing.end_transfer(FOLLOWER, 0.0)
             (received,) = follower.under_test.received
             assert received == message
-            follower.under_test.receiver.decide(snapshot.index)
+            follower.under_test.receiver.mark_for_install(snapshot.index)
             processes.sending.close()
 
         for path in outgoing.expire(1e9):

@@ -1,12 +1,12 @@
-"""Traces of configuration changes: `simple`, `enter-joint`, `leave-joint`."""
+"""Traces of configuration changes: `apply_simple`, `enter-joint`, `leave-joint`."""
 
 from kvorum.node.raft.core.confchange import (
-    ChangeRefused,
+    ChangeRejected,
     Configuration,
     TrackedMembers,
+    apply_simple,
     enter_joint,
     leave_joint,
-    simple,
 )
 from kvorum.node.raft.core.progress import Progress
 from kvorum.node.raft.core.tracker import Tracker
@@ -29,7 +29,7 @@ class ConfChangeTrace:
         """Execute a command; returns its output."""
         try:
             return self._run(command)
-        except (ChangeRefused, ValueError) as error:
+        except (ChangeRejected, ValueError) as error:
             return f"{error}\n"
         finally:
             self._last_index += 1
@@ -39,7 +39,7 @@ class ConfChangeTrace:
         before = self._membership
         match command.name:
             case "simple":
-                after = simple(before, changes, self._make)
+                after = apply_simple(before, changes, self._make)
             case "enter-joint":
                 auto_leave = any(
                     argument.key == "autoleave" and argument.values == ("true",) for argument in command.arguments

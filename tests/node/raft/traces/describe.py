@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from kvorum.node.raft.core import (
     APPEND_THREAD,
     APPLY_THREAD,
-    NOBODY,
+    NO_MEMBER,
     ChangeType,
     ConfChange,
     ConfState,
@@ -97,7 +97,7 @@ def describe_snapshot(snapshot: Snapshot) -> str:
 
 
 def _target(member: int) -> str:
-    return {NOBODY: "None", APPEND_THREAD: "AppendThread", APPLY_THREAD: "ApplyThread"}.get(member, f"{member:x}")
+    return {NO_MEMBER: "None", APPEND_THREAD: "AppendThread", APPLY_THREAD: "ApplyThread"}.get(member, f"{member:x}")
 
 
 def describe_message(message: Message, indent: str = "", *, responses: bool = True) -> str:
